@@ -20,7 +20,7 @@ import torch
 
 from atoll.core.settings import RunSettings
 from atoll.core.states import BUSY, LIVE
-from atoll.core.workload import shares
+from atoll.core.workload import late_data, shares
 from atoll.core.workload.state import TrustedSite
 from harness import parser_of, write_results
 from own_data.cases import Case
@@ -32,8 +32,10 @@ ROWS: tuple[tuple[str, type[Classifier], tuple[int, ...], Case, int, str], ...] 
     ("extra", Mlp, (5, 5), "late", 400, "own"),
     ("is_half_reached", Classifier, (4, 4), "later", 100, "auto"),
 )
-"""The function to switch off, the task, each site's classes, the case, the run's length, and its
+"""The precaution to switch off, the task, each site's classes, the case, the run's length, and its
 setting `data`. A run only grows for a late site whose data is declared."""
+FUNCTIONS = {"extra": "extra_length", "is_half_reached": "is_second_half_reserved"}
+"""The function in `late_data.py` for each precaution, by its name in the saved results."""
 
 
 def holding_the_model(kind: type[Classifier], num_classes: tuple[int, ...]) -> dict[str, list[int]]:
@@ -58,14 +60,14 @@ def main() -> None:
     arguments = parser_of(__doc__).parse_args()
     torch.set_num_threads(1)
     results = {}
-    for function, kind, num_classes, case, num_steps, data in ROWS:
+    for precaution, kind, num_classes, case, num_steps, data in ROWS:
         task, split = kind(), Split(kind.name, len(num_classes), False, case, num_classes)
         task.budget_steps = num_steps
         runs = [partial(split.run, task, seed, run={"data": data}) for seed in range(NUM_SEEDS)]
         usual = [round(run().curve.score) for run in runs]
-        with patch.object(shares, function, return_value=0):
+        with patch.object(late_data, FUNCTIONS[precaution], return_value=0):
             without = [round(run().curve.score) for run in runs]
-        name = f"{function}: {task.name}, {case}, {num_steps} steps"
+        name = f"{precaution}: {task.name}, {case}, {num_steps} steps"
         results[name] = {"with": usual, "without": without}
         print(f"{name}: {results[name]}", flush=True)
     for kind, num_classes in ((Classifier, (4, 4)), (Mlp, (5, 5))):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import lru_cache
 from itertools import count, islice
@@ -23,6 +23,7 @@ from atoll.common.watcher import Poll
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.learner.state import OVER, TRAINING
+from atoll.core.messages import RunProgress
 from atoll.core.outcomes import (
     Crashed,
     PartDone,
@@ -36,8 +37,10 @@ from atoll.core.outcomes import (
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
-from atoll.core.workload.dealing import Epochs, Heard, LoaderState, Slicer
+from atoll.core.workload.dealing import LoaderState
+from atoll.core.workload.epoch_ends import Epochs
 from atoll.core.workload.order import EpochOrder
+from atoll.core.workload.slicer import Slicer
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.node.endings import Attempt, ExitReason, after_attempt, after_failure
 from atoll.launcher.node.part import Part, PartPhase, PartState
@@ -83,15 +86,24 @@ class Loader:
     `learner/adapter/site.py`.
     """
 
-    def __init__(self, case: Case, machine: Machine, plan: Plan, heard: Heard, life: int) -> None:
-        job, assignment, run = plan.job, plan.assignment, heard()
+    def __init__(
+        self,
+        case: Case,
+        machine: Machine,
+        plan: Plan,
+        run_progress: Callable[[], RunProgress],
+        life: int,
+    ) -> None:
+        job, assignment, run = plan.job, plan.assignment, run_progress()
         size, length = job.data.batch_size or machine.batch_size, machine.num_samples
-        self._plan, self._heard, self._is_loop = plan, heard, case.way in LOOPS
+        self._plan, self._run_progress, self._is_loop = plan, run_progress, case.way in LOOPS
         self._num_prefetched, self._dataset = machine.num_prefetched, machine.dataset
         self._channel, self.rows, self.seat = Channel(progress=run), None, None
-        self.inputs, self.slicer = Inputs("key", 1), Slicer(job, heard)
+        self.inputs, self.slicer = Inputs("key", 1), Slicer(job, run_progress)
         has_own_data = case.data in ("own", "non-iid")
-        self._epochs = Epochs(job, assignment, heard, case.has_steps_option or has_own_data, 0.0)
+        self._epochs = Epochs(
+            job, assignment, run_progress, case.has_steps_option or has_own_data, 0.0
+        )
         if assignment.reading == "leased" and run.lease_items:
             self.rows = SharedSamples(
                 self._channel, EpochOrder(length, 0), EpochOrder(length, life)
@@ -136,7 +148,7 @@ class Loader:
 
     def step(self) -> list[int]:
         """The samples of the next optimizer step."""
-        run = self._channel.progress = self._heard()
+        run = self._channel.progress = self._run_progress()
         samples = []
         for _ in range(self._plan.assignment.accumulation):
             while len(self._queue) <= self._num_prefetched:

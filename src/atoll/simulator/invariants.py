@@ -178,6 +178,6 @@ class TrainedSamples:
                 done.difference_update(lease.blocks)
         lost: list[int] = []
         for block in sorted(done):
-            positions = book.places_of(range(block, block + 1))
+            positions = book.positions_of(range(block, block + 1))
             lost += [position for position in positions if position not in self.items]
         return lost

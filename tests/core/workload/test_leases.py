@@ -31,7 +31,7 @@ def test_lives_get_different_blocks_and_passes_follow_each_other() -> None:
 
 def test_site_with_larger_batches_gets_blocks_that_begin_and_end_with_them() -> None:
     book, job = LeaseBook(100, 8), Job(Data(6, 9, 100, "indexed"), epochs=1, replicas=2)
-    assert book.span_for(Plan.of(job)) == 3
+    assert book.blocks_per_lease(Plan.of(job)) == 3
     assert [granted(book, 1), granted(book, 2, 3), granted(book, 1)] == [0, 3, 1]
     assert book.grant(2, 3).blocks == range(2, 3), "if no site with smaller batches is left"
 

@@ -18,8 +18,9 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
 from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
-from atoll.core.workload.dealing import LoaderState, Slicer
+from atoll.core.workload.dealing import LoaderState
 from atoll.core.workload.loop_seats import IS_LATE
+from atoll.core.workload.slicer import Slicer
 from atoll.core.workload.slices import slices_for
 from atoll.simulator.payload import Payload
 from pair import Run, sail

@@ -90,7 +90,7 @@ def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int
     """What sites read of the leases on two passes. A site has a loader for each process."""
     book, dice = LeaseBook(len(ROWS), size), random.Random(0)
     jobs = [job_of(loaders[0], replicas=len(loaders)) for loaders in sites]
-    spans = [book.span_for(Plan.of(job)) for job in jobs]
+    spans = [book.blocks_per_lease(Plan.of(job)) for job in jobs]
     while book.epoch < 2 or book.returned:
         (site,) = dice.choices(range(len(sites)), speeds)
         lease = book.grant(site, spans[site], spans[site] == min(spans))

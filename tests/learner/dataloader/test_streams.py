@@ -28,8 +28,8 @@ def seated(
 ) -> tuple[StreamSeat, DataLoader[Any]]:
     seat = StreamSeat(RunProgress(seat=number, added_at=added_at), num_seats, start, margin=0)
     loader = DataLoader(options.pop("stream", None) or Numbers(), None, **options)
-    divide_stream(loader, StreamSeat(RunProgress(), 2, 0, 0), life=1)  # an earlier training
-    divide_stream(loader, seat, life=2)
+    divide_stream(loader, StreamSeat(RunProgress(), 2, 0, 0), incarnation=1)  # an earlier training
+    divide_stream(loader, seat, incarnation=2)
     return seat, loader
 
 

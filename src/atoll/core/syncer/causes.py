@@ -4,6 +4,14 @@ A *cause* is one kind of trouble, such as a missing site or a link that is too s
 and a sentence with advice in `core/troubles.py`. `syncer/status.py` adds the result of `causes_of`
 to the run's status, which the logs, `atoll watch` and the dashboard show.
 
+Three causes need some background:
+
+    MISSING    An expected site has left, or has been *away* (disconnected) for `RECONNECTS_S`. If
+               no site is here and none has finished, the cause is `ALL_MISSING` instead.
+    OLD_COPY   The syncer was started from an old copy of the run, such as a backup. It refuses the
+               sites that have seen newer versions of the model.
+    DISPUTED   A second process wants to join under the name of a live site, and is refused.
+
 To add a cause, add its sentence to `core/troubles.py`, and a line to `_sites_by_cause` that finds
 the affected sites.
 """
@@ -63,16 +71,14 @@ def causes_of(
         missing             the names of the missing sites
         expected            how many sites are present or missing
     """
-    with_newer_copy = _refused_lately(state.from_newer_copy, now_s)
-    if not state.has_trusted(with_newer_copy):
-        with_newer_copy = []  # a guest may be lying. An honest one is reported as missing instead
-    gone = _gone(state, now_s)
+    absences = _absences(state, now_s)
+    ahead_of_syncer = _sites_ahead_of_syncer(state, now_s)
     missing = {
         name: f"{name} (since {clock(absence.since_s)}: {_printable(absence.why)})"
-        for name, absence in gone.items()
-        if name not in with_newer_copy
+        for name, absence in absences.items()
+        if name not in ahead_of_syncer  # those aren't missing: they are here, but are refused
     }
-    sites_by_cause = _sites_by_cause(state, blamed, with_newer_copy, missing, now_s)
+    sites_by_cause = _sites_by_cause(state, blamed, ahead_of_syncer, missing, now_s)
     causes = [(code, sites) for code, sites in sites_by_cause.items() if sites]
     troubles: dict[str, str] = {}
     for code, sites in causes:
@@ -84,14 +90,14 @@ def causes_of(
         "degraded_problems": [problems.encode(problem_at(*cause)) for cause in causes],
         "troubles": troubles,
         "missing": list(missing),
-        "expected": len({*gone, *(member.name for member in state.roster.everybody())}),
+        "expected": len({*absences, *(member.name for member in state.roster.everybody())}),
     }
 
 
 def _sites_by_cause(
     state: SyncerState,
     blamed: Mapping[str, Reason],
-    with_newer_copy: list[str],
+    ahead_of_syncer: list[str],
     missing: dict[str, str],
     now_s: float,
 ) -> dict[str, AffectedSites]:
@@ -104,19 +110,15 @@ def _sites_by_cause(
         for name, why in sorted(blamed.items())
         if why.code != ANOTHER_MODEL or name not in connected
     }
-    too_slow = shown_links(state.interval.too_slow)
+    too_slow = shown_links(state.interval.too_slow)  # a description of each link that is too slow
+    # Sites report these two themselves: uploads that are stuck, and a link that loses packets.
     unsent = [member.name for member in members if UNSENT in member.report.troubles]
     lossy = [member.name for member in members if LOSSY in member.report.troubles]
     # Only report unmerged work for sites where no more specific cause explains it.
     explained = {*too_slow, *unsent, *lossy}
     unmerged = _blamed_for(UNMERGED, blamed)
-    # Sites that the syncer has told to exit aren't reported as missing.
-    were_told_to_exit = bool(state.stopped_why) or state.phase == SUSPENDED
-    is_any_here = any(member.state != AWAY for member in members)
-    has_any_finished = any(site.has_finished for site in state.workload.sites.values())
-    are_all_missing = not is_any_here and not has_any_finished
     return {
-        OLD_COPY: with_newer_copy,
+        OLD_COPY: ahead_of_syncer,
         DISPUTED: _refused_lately(state.rivals, now_s),
         OUTLIER: [name for name, why in blamed.items() if why.code == OUTLIER],
         MISCOUNTED: _blamed_for(MISCOUNTED, blamed),
@@ -125,24 +127,44 @@ def _sites_by_cause(
         LOSSY: lossy,
         TOO_SLOW: {name: link for name, link in too_slow.items() if name in connected},
         UNMERGED: {name: text for name, text in unmerged.items() if name not in explained},
-        MISSING: {} if were_told_to_exit or are_all_missing else missing,
-        ALL_MISSING: missing if are_all_missing and not were_told_to_exit else {},
+        **_missing_cause(state, missing),
     }
 
 
-def _refused_lately(rivals: Mapping[str, Rival], now_s: float) -> list[str]:
-    """The site names under which a process has recently been refused."""
-    return [name for name, rival in rivals.items() if now_s <= rival.refused_s + RIVALRY_S]
+def _missing_cause(state: SyncerState, missing: dict[str, str]) -> dict[str, AffectedSites]:
+    """The `missing` sites under the cause that fits: `MISSING`, `ALL_MISSING`, or none."""
+    were_told_to_exit = bool(state.stopped_why) or state.phase == SUSPENDED
+    if were_told_to_exit:
+        return {}
+    is_any_here = any(member.state != AWAY for member in state.roster.everybody())
+    has_any_finished = any(site.has_finished for site in state.workload.sites.values())
+    return {MISSING if is_any_here or has_any_finished else ALL_MISSING: missing}
 
 
-def _gone(state: SyncerState, now_s: float) -> dict[str, Missing]:
-    """The missing sites, and those that have been away for longer than a reconnect takes."""
+def _absences(state: SyncerState, now_s: float) -> dict[str, Missing]:
+    """Since when each missing site has been missing, and why."""
+    # The workload only knows of sites that have left the run. An away site is still a member.
     away = {
         member.name: Missing(member.since_s, LOST_LINK)
         for member in state.roster.everybody()
         if member.state == AWAY and now_s >= member.since_s + RECONNECTS_S
     }
     return away | state.workload.missing
+
+
+def _sites_ahead_of_syncer(state: SyncerState, now_s: float) -> list[str]:
+    """The sites that are refused because they have seen newer versions than this syncer has."""
+    names = _refused_lately(state.from_newer_copy, now_s)
+    # Guests (untrusted sites) may be lying, so they are only believed if a trusted site agrees.
+    return names if state.has_trusted(names) else []
+
+
+def _refused_lately(refused: Mapping[str, Rival], now_s: float) -> list[str]:
+    """The site names under which a process has been refused in the last `RIVALRY_S` seconds.
+
+    `refused` has each name's latest refused process (a `Rival`).
+    """
+    return [name for name, process in refused.items() if now_s <= process.refused_s + RIVALRY_S]
 
 
 def _blamed_for(code: str, blamed: Mapping[str, Reason]) -> dict[str, str]:

@@ -119,6 +119,7 @@ class CoreStatus(TypedDict, total=False):
     site_warnings: list[str]
     """Warnings about loops that won't run to their end, and about very long evaluations."""
     seen: dict[str, share_status.Seen]
+    """How much of each site's work is in the model."""
     shares_left_s: float | None
     """See `share_status.left_s`."""
     leases_held: int
@@ -132,7 +133,6 @@ class CoreStatus(TypedDict, total=False):
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """The run's status, as plain values that can be encoded as JSON."""
     roster, book = state.roster, state.workload.leases
-    trained = batch_check.trained_tokens(state.workload)
     interval_why = intervals.explanation(state.interval, settings.H)
     bad_fit = share_status.bad_fit_warning(state.workload, run)
     pause, waiting = _pause_or_wait(state, settings, run)
@@ -148,13 +148,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or share_status.describe_slowest_data(state.workload, settings, run)
         or interval_why
     )
-    count, skipped = ledger.count(state.workload, settings, run), state.workload.length.skipped(run)
-    # The merged steps may exceed the run's length. But with several datasets, a surplus of one must
-    # not hide that another is behind.
-    merged_amount = skipped + (count.merged if count.datasets else count.whole.merged)
-    length = skipped + count.whole.due + count.unseen_due
-    final_tokens = _final_tokens(state, run, count)
-    share_trained = progress.shown(state.workload, run, count)
+    count = ledger.count(state.workload, settings, run)
     loop_warnings = [
         loop_seats.warning_for(state.workload, run, member) for member in state.trusted()
     ]
@@ -164,7 +158,6 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "phase": state.phase,
         "why": state.why,
         "outcome": state.outcome,
-        "length": count.length,
         "is_work_divided": _is_work_divided(state, run, count),
         "stopped_why": state.stopped_why,
         "stopped_problem": state.stopped_problem,
@@ -182,18 +175,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "live": len(roster.names(LIVE)),
         "busy": len(roster.names(BUSY)),
         "away": len(roster.names(AWAY)),
-        "trained": trained,
-        "merged": state.merged,
-        "budget": final_tokens,
-        "merged_steps": _in_steps(state, run, merged_amount),
-        "budget_steps": _in_steps(state, run, length),
-        "share_merged": min(
-            1.0, share_status.share_counted(state.workload) * state.merged / max(1, trained)
-        ),
-        "share_trained": share_trained,
-        "share_in_model": min(1.0, (skipped + count.merged) / length) if length else 0.0,
-        "left_tokens": final_tokens * (1 - share_trained) * length / max(1, length - skipped),
-        "share_done": _share_done(state, run, count),
+        **_progress_of(state, run, count),
         "counting": share_status.describe_weighting(state.workload, run),
         "by_shares": shares.are_in_force(state.workload, run),
         "bad_fit": bad_fit,
@@ -206,6 +188,37 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "leases_held": total(map(len, book.by_life.values())),
         "repeated_items": book.repeats,
         "data_pass": book.epoch,
+    }
+
+
+def _progress_of(state: SyncerState, run: RunSettings, count: ledger.Count) -> CoreStatus:
+    """The keys that say how far the run has come: in tokens, in steps, and as fractions."""
+    # These amounts are in the unit of the run's length, which is usually samples.
+    skipped = state.workload.length.skipped(run)  # trained by an earlier run or a checkpoint
+    length = skipped + count.whole.due + count.unseen_due
+    # The merged steps may exceed the run's length. But with several datasets, a surplus of one must
+    # not hide that another is behind.
+    merged = skipped + (count.merged if count.datasets else count.whole.merged)
+    share_trained = progress.fraction_to_show(state.workload, run, count)
+
+    trained_tokens = batch_check.trained_tokens(state.workload)
+    final_tokens = _final_tokens(state, run, count)
+    # Some merged steps don't count, because their non-IID data was too far ahead.
+    counted_tokens = share_status.share_counted(state.workload) * state.merged
+    # `share_trained` includes the skipped part of the length, but `final_tokens` doesn't.
+    left_tokens = final_tokens * (1 - share_trained) * length / max(1, length - skipped)
+    return {
+        "length": count.length,
+        "trained": trained_tokens,
+        "merged": state.merged,
+        "budget": final_tokens,
+        "merged_steps": _in_steps(state, run, merged),
+        "budget_steps": _in_steps(state, run, length),
+        "share_merged": min(1.0, counted_tokens / max(1, trained_tokens)),
+        "share_trained": share_trained,
+        "share_in_model": min(1.0, (skipped + count.merged) / length) if length else 0.0,
+        "left_tokens": left_tokens,
+        "share_done": _share_done(state, run, count),
     }
 
 
@@ -275,7 +288,7 @@ def _away_remark(state: SyncerState) -> str:
 
 def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A remark if fewer than M sites have joined. That may be intended, so it isn't a warning."""
-    if late_data.is_half_reached(state.workload, settings, run):
+    if late_data.is_second_half_reserved(state.workload, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
         return late_data.HALF_KEPT.format(math.ceil(left_s))
     if len(state.processes) < settings.M:
@@ -289,14 +302,14 @@ def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> fl
     The later run skips that fraction of every dataset, so the dataset that is furthest behind
     counts.
     """
-    if not state.spent:
+    if not state.spent:  # nothing is merged
         return run.done_before
     if state.outcome == "complete":
         return 1.0
     least_done = min((part.merged / part.due for part in count.datasets if part.due), default=1.0)
     amount = 0.0 if count.unseen else min(count.merged, least_done * count.whole.due)
     # Avoid exactly 0 and 1, which mean "no earlier run" and "the earlier run was complete".
-    return min(0.999, max(1e-9, progress.share_of(amount, count, state.workload, run)))
+    return min(0.999, max(1e-9, progress.fraction_of_run(amount, count, state.workload, run)))
 
 
 def _downloading_remark(state: SyncerState) -> str:
@@ -323,7 +336,8 @@ def _why_no_progress(
         return problems.SameForAll(text)
     if state.workload.idle_since_s != NEVER:
         return None  # see `_why_idle`
-    if not state.roster.everybody() and not state.workload.missing and state.processes:
+    has_any_joined = bool(state.processes)
+    if has_any_joined and not state.roster.everybody() and not state.workload.missing:
         return problems.AllLoopsEnded()
     live = len(state.trusted_live())
     if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
@@ -345,7 +359,7 @@ def _waiting_text(state: SyncerState, settings: ProtocolSettings, run: RunSettin
     if state.phase == INITIAL:
         num_saved = len([fragment for fragment in state.fragments if fragment.version >= 0])
         ready = f"{num_saved} of {len(state.fragments)} fragments are saved"
-        if not state.initialiser_life:
+        if not state.initialiser_life:  # no site has been asked for them yet
             return f"waiting for a site to send the initial weights: {ready}"
         names = [
             member.name for member in state.roster.everybody() if state.is_asked_for_initial(member)

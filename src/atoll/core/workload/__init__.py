@@ -16,5 +16,6 @@ knows about the user's *job*, which is the training as one machine would run it.
 Start with `workload.py`, which answers the method's questions (`method/interface.py`) with these
 modules. They share one state (`state.py`), which the log's records change (`records.py`).
 
-`dealing.py`, `order.py` and `lease_reader.py` run at a site, and pick its samples.
+These run at a site, and pick its samples: `dealing.py`, `slicer.py`, `epoch_ends.py`, `order.py`
+and `lease_reader.py`.
 """

@@ -44,6 +44,7 @@ def may_replace(state: WorkloadState, new: str, old: str) -> bool:
         return True
     if new_site is None:  # the new site is a guest, and nothing is merged with guests alone
         return False
+    # A fragment only tracks which dataset is ahead (`leads`) if work is weighted by data shares.
     has_non_iid_data = any(fragment.leads for fragment in state.view.fragments)
     return not has_non_iid_data or new_site.fingerprint == old_site.fingerprint
 
@@ -57,7 +58,7 @@ def expects_a_site_back(state: WorkloadState, run: RunSettings) -> bool:
     )
 
 
-def departure(
+def decide_departure(
     state: WorkloadState,
     run: RunSettings,
     member: MemberView,
@@ -76,14 +77,14 @@ def departure(
     # Non-IID data is still needed, even if its site thinks that it is done.
     has_share = shares.are_in_force(state, run) and member.name in state.sites
     is_missed = not is_done or (has_share and state.view.phase == TRAINING)
-    heir = "" if has_left else _heir_of(state, member, since_s)
-    if heir:
-        out.note("heir", f"{heir} replaces {member.name}")
-    fields = {"missing": why if is_missed else "", "since_s": str(since_s), "heir": heir}
+    replacement = "" if has_left else _replacement_of(state, member, since_s)
+    if replacement:
+        out.note("heir", f"{replacement} replaces {member.name}")
+    fields = {"missing": why if is_missed else "", "since_s": str(since_s), "heir": replacement}
     return fields | ({"is_done": "yes"} if is_done else {})
 
 
-def _heir_of(state: WorkloadState, lost: MemberView, since_s: float) -> str:
+def _replacement_of(state: WorkloadState, lost: MemberView, since_s: float) -> str:
     """The new site that joined while `lost` was away, and replaces it; empty if there is none."""
     for candidate in state.view.roster.everybody():
         is_free = candidate.came_s > since_s and not state.life_of(candidate).in_place_of
@@ -108,8 +109,8 @@ def record_command(
             fields = {"sites": " ".join(sites)}
             if has_own_data:
                 fields["has_own_data"] = "yes"
-            if spare := loop_seats.sites_to_leave_stopped(state, settings, run, sites):
-                fields["spare"] = " ".join(spare)
+            if left_stopped := loop_seats.sites_to_leave_stopped(state, settings, run, sites):
+                fields["spare"] = " ".join(left_stopped)
             out.record("listed", fields, Reason("listed", "the sites are starting"), wait=False)
         case ev.Finished(name, steps):
             _record_end(state, settings, run, name, steps, out, is_confirmed=True)
@@ -125,7 +126,7 @@ def record_command(
             assert_never(command)
 
 
-def loop_ended(
+def record_loop_end(
     state: WorkloadState,
     settings: ProtocolSettings,
     run: RunSettings,
@@ -133,8 +134,8 @@ def loop_ended(
     num_unsent_steps: int,
     out: Recorder,
 ) -> None:
-    """Log that a plain loop has ended. The end is unconfirmed, because its script may still
-    fail.
+    """Log that a script's own loop has ended. The end is unconfirmed, because the rest of the
+    script may still fail.
     """
     if not state.length.ends_with_loops(run):
         return
@@ -159,32 +160,36 @@ def _record_end(
 
     `is_confirmed` means that the site's command has exited successfully.
     """
-    seat = state.seats.of(name)
+    seat = state.seats.of(name)  # its work is counted there, and not by its name
     if seat is None or name not in state.sites or state.view.phase not in (INITIAL, TRAINING):
         return
     confirms_end = is_confirmed and seat.end is not None and not seat.end.is_confirmed
     if state.sites[name].has_finished and not confirms_end:
         return
     if state.length.ends_with_loops(run):
-        end = loop_steps.end_of(state, name, steps, is_confirmed)
-        # Keep the seat's first end, unless that was early and this loop ran its planned length.
-        if seat.end is not None and (end.is_early or not seat.end.is_early):
-            end = replace(seat.end, is_confirmed=seat.end.is_confirmed or is_confirmed)
-    else:
+        end = _end_to_keep(seat.end, loop_steps.end_of(state, name, steps, is_confirmed))
+    else:  # the run counts a trainer's work itself, and only needs to know if it stopped early
         # A trainer that saw no gain because merging was paused hasn't really stopped early.
-        is_paused = any(
-            _pauses_merging(state, each) for each in shares.absent_sites(state, settings, run)
-        )
+        absent = shares.absent_sites(state, settings, run)
+        is_paused = any(_pauses_merging(state, site) for site in absent)
         is_early = _has_stopped_early(seat.plan, steps) and not is_paused
-        end = LoopEnd(0.0, 0, is_early, is_confirmed=True)
+        end = LoopEnd(work=0.0, position=0, is_early=is_early, is_confirmed=True)
     fields = {"learner": name, "end": json.dumps(asdict(end))}
-    if shares.are_in_force(state, run):
+    if shares.are_in_force(state, run):  # its data is non-IID, so no other site can stand in
         fields["is_needed"] = "yes"
     out.record("finished", fields, Reason("finished", f"{name}'s loop has ended"), wait=False)
 
 
+def _end_to_keep(first: LoopEnd | None, new: LoopEnd) -> LoopEnd:
+    """Which end counts if a loop has ended twice: the first, unless only the new loop ran fully."""
+    if first is None or (first.is_early and not new.is_early):
+        return new
+    return replace(first, is_confirmed=first.is_confirmed or new.is_confirmed)
+
+
 def _has_stopped_early(plan: Plan, steps: int) -> bool:
     """Whether a trainer chose to stop, as with early stopping, instead of running out of steps."""
+    # Its length is the config's or the one that Atoll gave it, and it may have resumed part-way.
     own_lengths = plan.job.total_steps, plan.assignment.steps
     has_run_out = steps in own_lengths or plan.job.steps_done + steps in own_lengths
     return all(own_lengths) and not (plan.job.ends_itself or has_run_out)
@@ -194,4 +199,6 @@ def _pauses_merging(state: WorkloadState, absent: str) -> bool:
     """Whether merging is paused for this absent site. It isn't if that site also stopped early."""
     missing, seat = state.missing.get(absent), state.seats.of(absent)
     has_ended = missing is not None and missing.is_done and not missing.has_given_up
-    return not has_ended or (seat is not None and seat.end is not None and not seat.end.is_early)
+    if not has_ended:
+        return True
+    return seat is not None and seat.end is not None and not seat.end.is_early

@@ -30,45 +30,71 @@ MOST_CHECKSUMS = 64
 
 def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejection | None:
     """Check a site's newest report. Returns whom to stop, if it has the batches of another site."""
-    twin = _find_twin(state, member)
+    if member.name not in state.sites:  # a guest could lie to get a trusted site stopped
+        return None
+    _store_counts(state, member)
+    if not _store_checksum(state, member):
+        return None
+    if state.loops.have_overlapped:  # slices of a batch that is too small overlap on purpose
+        return None
+    twin = _compare(state, member)
     if twin is None or run.allow_duplicate_work or state.view.phase in (FINISHING, ENDED):
         return None
     newer = max(member, twin, key=lambda each: each.incarnation)
-    # A very short run may be more than half done by its first comparison.
-    is_first_window = len(state.life_of(member).samples) == len(state.life_of(twin).samples) == 1
-    is_new_run = not any(site.earlier_tokens for site in state.sites.values())
-    is_at_start = state.is_in_first_half or (is_first_window and is_new_run)
-    is_early = is_at_start and not state.num_compared
+    is_early = _is_first_comparison(state, member, twin)
     reason = Reason.of("same_batches", problems.SameBatches(*sorted([member.name, twin.name])))
+    # The founders are the sites with which the run began. A latecomer only stops itself.
     return Rejection(newer.name, reason, stops_all=is_early and newer.name in state.length.founders)
 
 
-def _find_twin(state: WorkloadState, member: MemberView) -> MemberView | None:
-    """Store a site's newest counts and checksum. Returns another site with the same checksum."""
-    site, received = state.sites.get(member.name), member.report.received
-    if site is None:  # a guest could lie to get a trusted site stopped
-        return None
-    site.process_rows = received.num_samples
+def _checksums_of(state: WorkloadState, member: MemberView) -> dict[int, str]:
+    """A site's checksums since it joined, by their window's first batch."""
+    return state.life_of(member).samples
+
+
+def _store_counts(state: WorkloadState, member: MemberView) -> None:
+    """Store how many samples and tokens the site's process has trained on, for the summary."""
+    site = state.sites[member.name]
+    site.process_rows = member.report.received.num_samples
     site.process_tokens = member.report.tokens_before + member.tokens
-    checksums, window = state.life_of(member).samples, received.window
-    if not received.checksum or window in checksums or len(checksums) >= MOST_CHECKSUMS:
-        return None
-    is_of_earlier_life = member.report.steps_before > 0 and not checksums
-    checksums[window] = "" if is_of_earlier_life else received.checksum
-    # Equal batches are expected in two cases: slices of a small batch overlap on purpose, and the
-    # batches that a site read before it lost its place and rejoined were dealt to other sites.
-    if state.loops.have_overlapped or is_of_earlier_life:
-        return None
-    num_compared = 0
+
+
+def _store_checksum(state: WorkloadState, member: MemberView) -> bool:
+    """Store the checksum in a site's report. Returns whether it is new, and should be compared."""
+    checksums, received = _checksums_of(state, member), member.report.received
+    if not received.checksum or received.window in checksums or len(checksums) >= MOST_CHECKSUMS:
+        return False
+    # A site that lost its connection and rejoined first reports batches from before. The run has
+    # given those to other sites since, so equal checksums would be no mistake.
+    is_from_before_rejoining = member.report.steps_before > 0 and not checksums
+    checksums[received.window] = "" if is_from_before_rejoining else received.checksum
+    return not is_from_before_rejoining
+
+
+def _compare(state: WorkloadState, member: MemberView) -> MemberView | None:
+    """Return another site with this site's newest checksum, or else count those that differ."""
+    received, num_different = member.report.received, 0
     for other in state.view.trusted():
-        checksum = state.life_of(other).samples.get(window, "")
+        checksum = _checksums_of(state, other).get(received.window, "")
         if other is member or _salt_of(checksum) != _salt_of(received.checksum):
             continue
         if checksum == received.checksum:
             return other
-        num_compared += 1
-    state.num_compared += num_compared
+        num_different += 1
+    state.num_compared += num_different
     return None
+
+
+def _is_first_comparison(state: WorkloadState, member: MemberView, twin: MemberView) -> bool:
+    """Whether no comparison has passed yet, and so little is trained that a restart is cheap."""
+    if state.num_compared:
+        return False
+    if state.is_in_first_half:
+        return True
+    # A very short run may be more than half done by its first comparison.
+    is_first_window = len(_checksums_of(state, member)) == len(_checksums_of(state, twin)) == 1
+    has_any_restarted = any(site.earlier_tokens for site in state.sites.values())
+    return is_first_window and not has_any_restarted
 
 
 def _salt_of(checksum: str) -> str | None:

@@ -40,12 +40,12 @@ NOT_COUNTED = (
     "Atoll can't count its steps, so its length is unknown. If it never ends, it needs --steps"
 )
 TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
-FIXED_PARTS: Mapping[BatchRule, str] = {
+PLACEHOLDER_STEPS: Mapping[BatchRule, str] = {
     "marked": "the script's whole loop at each site, which saves no time if that counts epochs",
     "shortened": "each site runs its own, shorter loop",
 }
 """The `steps` line for loops whose work was divided by placeholders, by `Assignment.batch`."""
-FIXED_PART = "The slowest site sets the time, and nobody makes up for one that is lost"
+PLACEHOLDER_COST = "The slowest site sets the time, and nobody makes up for one that is lost"
 WHY_WHOLE: Mapping[BatchRule, str] = {
     "sliced": 'no other site is known to have the same data ([run] data = "same" says so)',
     "turned_off": "the run file says divide_batch = false",
@@ -77,9 +77,8 @@ class SiteChanges:
         """The text of each line by its subject, such as "batch". Empty lines are left out."""
         plan = self.plan
         if plan is None:  # the site joined without stating a job
-            sentences = (
-                {"lr": self._learning_rate(Plan())} if self.run.scaling.rate_factor != 1 else {}
-            )
+            is_scaled = self.run.scaling.rate_factor != 1
+            sentences = {"lr": self._learning_rate(Plan())} if is_scaled else {}
         else:
             sentences = self._describe_plan(plan)
         if is_short(self.run.extent):
@@ -100,7 +99,7 @@ class SiteChanges:
 
     def _batch(self, plan: Plan) -> str:
         job, assignment = plan.job, plan.assignment
-        if self.run.part != WHOLE:
+        if self.run.part != WHOLE:  # the site trains on a slice of each batch
             size = job.data.batch_size
             samples = len(self.run.part.of(range(size), job.least_rows))
             cost = f". {SMALL_SLICES}" if job.least_rows > MIN_SLICE_SAMPLES else ""
@@ -111,7 +110,7 @@ class SiteChanges:
         why_whole = WHY_WHOLE.get(assignment.batch, "").format(job=job)
         if assignment.ends_itself:
             return f"whole, so no time is saved: {why_whole}"
-        advice = plan.remarks.advice and f". For a better model, {plan.remarks.advice}"
+        advice = f". For a better model, {plan.remarks.advice}" if plan.remarks.advice else ""
         if assignment.division == 1:
             return f"as in the config: {why_whole}{advice}" if why_whole else ""
         what = "accumulation" if job.accumulation >= assignment.division else "batch"
@@ -123,8 +122,8 @@ class SiteChanges:
 
     def _steps(self, plan: Plan) -> str:
         run = self.run
-        if plan.assignment.ends_itself and plan.assignment.batch in FIXED_PARTS:
-            return f"{FIXED_PARTS[plan.assignment.batch]}. {FIXED_PART}"
+        if plan.assignment.ends_itself and plan.assignment.batch in PLACEHOLDER_STEPS:
+            return f"{PLACEHOLDER_STEPS[plan.assignment.batch]}. {PLACEHOLDER_COST}"
         if plan.assignment.ends_itself:
             text = "the script's whole loop at each site, less its first update, at which it joins"
             return text if plan.assignment.steps else f"{text}. {NOT_COUNTED}"
@@ -140,21 +139,24 @@ class SiteChanges:
         return f"about {own_steps:,} at each site for {steps}, {each}"
 
     def _learning_rate(self, plan: Plan) -> str:
-        own, (factor, power, _, beta2_power) = plan.job.learning_rate, self.run.scaling
-        if factor == 1 and beta2_power < 1 and plan.job.optimizer == "adam":
-            beta2 = scaled_beta2(0.95, beta2_power)
+        scaling = self.run.scaling
+        factor, beta1_power = scaling.rate_factor, scaling.momentum_power
+        if factor == 1 and scaling.beta2_power < 1 and plan.job.optimizer == "adam":
+            beta2 = scaled_beta2(0.95, scaling.beta2_power)
             return f"as in the config. A low beta2 of Adam is raised: 0.95 would become {beta2:.3g}"
-        if factor == power == 1:
+        if factor == beta1_power == 1:
             return "as in the config"
         text = f"{factor:g} times the config's"
-        peak = scaled_learning_rate(own, factor, plan.remarks.rate_ceiling or math.inf)
-        if peak == own < own * factor:
-            text += f" while the schedule is low. Its peak of {own:.3g} is too high to raise"
-        elif own:
-            word = "but only" if peak < own * factor else "so"
-            text += f", {word} up to {peak:.3g} in place of {own:.3g}"
-        if power > 1 and plan.job.optimizer == "adam":
-            text += f". Adam's beta1 is raised to the power {power:g}"
+        configured = plan.job.learning_rate  # the peak of the schedule; 0 if unknown
+        peak = scaled_learning_rate(configured, factor, plan.remarks.rate_ceiling or math.inf)
+        if peak == configured < configured * factor:
+            text += " while the schedule is low. "
+            text += f"Its peak of {configured:.3g} is too high to raise"
+        elif configured:
+            word = "but only" if peak < configured * factor else "so"
+            text += f", {word} up to {peak:.3g} in place of {configured:.3g}"
+        if beta1_power > 1 and plan.job.optimizer == "adam":
+            text += f". Adam's beta1 is raised to the power {beta1_power:g}"
         return f"{text}. The trainer's logs show the config's learning rate"
 
     def _model(self) -> str:

@@ -5,7 +5,7 @@ short runs. This file supplies the numbers, and `core/quality.py` judges them. `
 ahead while the run trains, and `remarks` looks back for its summary. For example, a length of 3,200
 samples, at 4 sites with 8 samples in a step, gives 100 steps per site.
 
-A run that resumes from a checkpoint or an earlier run is judged as a scale, as if the earlier part
+A run that resumes from a checkpoint or an earlier run is judged as a whole, as if the earlier part
 had been trained in the same way.
 """
 
@@ -32,12 +32,12 @@ def expected(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     if not (step_size and length.total(run)) or may_grow:
         return UNKNOWN
     steps = round((length.skipped(run) + length.total(run)) / step_size / num_sites)
-    if length.ends_with_loops(run):
+    if length.ends_with_loops(run):  # each site runs all of its script's steps
         steps = max(plan.job.total_steps for plan in plans)
+    # Slow links lengthen the rounds. Ignore that while the links are still being measured.
     needed_steps = 0 if state.view.interval.is_awaiting else state.view.interval.steps
-    return _extent(
-        state, num_sites, steps, settings.rounds_within(steps, needed_steps) + LAST_ROUND
-    )
+    rounds = settings.rounds_within(steps, needed_steps) + LAST_ROUND
+    return _extent(state, num_sites, steps, rounds)
 
 
 def remarks(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
@@ -57,7 +57,7 @@ def _so_far(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
     scale = 1 + state.length.skipped(run) / state.view.spent  # adds the part before a resume
     versions = [fragment.version for fragment in state.view.fragments]
     rounds = total(versions) / len(versions)
-    # Count seats as well as names, so that a replacement isn't counted as a further site.
+    # A replacement has a new name but inherits a seat (`seats.py`), so it isn't a further site.
     num_seated = len([seat for seat in state.seats.taken.values() if seat.site and seat.work])
     num_sites = min(len(steps), max(settings.M, num_seated))
     site_steps = math.fsum(steps) / num_sites

@@ -82,6 +82,7 @@ class Signs:
         if self.num_losses > KEPT and spent > self.joined_at + WATCHED_SHARE * length:
             return False
         # A slow site may lag, so compare each loss with the lowest loss `LAG_STEPS` reports ago.
+        # The first reports have no earlier value, and use the first.
         before = self.lowest[:1] * LAG_STEPS + self.lowest
         gaps = [own - low for own, low in zip(self.losses, before, strict=False) if low < math.inf]
         noise = max(noise_of(self.losses), noise_of(lowest.losses))

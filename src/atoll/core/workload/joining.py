@@ -7,8 +7,8 @@ A *job* is the user's training as one machine would run it, and a site sends it 
 2. `admit` identifies the site's dataset, and refuses a job that would spoil the run. One example
    is a length in epochs over different data that the user hasn't declared. Otherwise `admit`
    returns its decisions as fields for the log, so a restarted syncer doesn't decide again.
-3. `records.py` applies that record, after `before_life` has noted the state before it.
-4. `joined` tells the user what has changed, and updates the slices and the learning rates.
+3. `records.py` applies that record, after `state_before` has noted the state before it.
+4. `finish_join` tells the user what has changed, and updates the slices and the learning rates.
 
 If a job is refused at the run's start, all sites are stopped. A restart costs little then, and
 nobody knows which site has the right config.
@@ -51,6 +51,7 @@ class Before:
     """The site's plan in its previous life."""
     length: int
     had_shares: bool
+    """Whether work was weighted by the datasets' shares (`shares.py`)."""
     is_new_site: bool
     is_new_process: bool
 
@@ -84,7 +85,7 @@ def admit(
     reason = reason or loop_conflicts.why_incompatible(name, plan or NO_PLAN, others, run)
     if reason is None:
         return fields | _decisions_for(state, settings, run, name, plan)
-    if any(other in view.asking for other in others):
+    if any(other in view.asking for other in others):  # their joins aren't on disk yet
         return None  # by its next request, the others are members and can be stopped too
     return Rejection(name, reason, stops_all=_is_founding(state, settings, run, name))
 
@@ -97,8 +98,10 @@ def with_dataset(state: WorkloadState, name: str, plan: Plan, data_rule: str) ->
     finished = [other for other, site in state.sites.items() if site.has_finished]
     here = [member.name for member in view.trusted()]
     expected = {*here, *joining, *state.listed, *finished} - {name}
+    # The joining site's own earlier plan comes first, so that it keeps its dataset if it can.
     known = {other: own for other in (name, *plans) if (own := plans.get(other))}
-    rule, new_id = state.length.rule_with(data_rule), f"{name} {view.incarnation}"
+    rule = state.length.rule_with(data_rule)
+    new_id = f"{name} {view.incarnation}"
     return replace(plan, dataset=identify(plan.job.data, known, rule, expected, new_id))
 
 
@@ -119,8 +122,10 @@ def _is_founding(
     """Whether a trusted site that joins now is a founder: one of the sites that set the length."""
     view, length = state.view, state.length
     founders = {*length.founders, *view.joining()}
-    if not founders or (name in founders and not view.trained and view.phase != ENDED):
+    if not founders:
         return True
+    if name in founders and not view.trained and view.phase != ENDED:
+        return True  # a founder has restarted before anything was trained
     if len(founders) >= settings.M or view.phase == ENDED:
         return False
     # For `max_away_s`, the run keeps half of its length for such sites (`late_data.py`).
@@ -140,6 +145,7 @@ def _decisions_for(
     )
     fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
     if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
+        # The sites divide a stream. If this site is an extra one, it starts after what was read.
         positions = [member.report.received.stream_position for member in state.view.trusted()]
         fields["furthest_row"] = str(max([0, *positions, *state.seats.rows.values()]))
     if plan is not None and plan.assignment.reading == "leased":
@@ -157,19 +163,20 @@ def _lease_fields(
     """The record's fields that offer this site's dataset for leasing (`leases.py`)."""
     if run.data_rule == "own" and not plan.dataset.is_verified:
         return {}  # no other site can be shown to have this data
-    job, assignment, book = plan.job, plan.assignment, state.leases
+    job, assignment, leased = plan.job, plan.assignment, state.leases
     step_size = math.ceil(job.data.samples_in_batch(job.replicas) * assignment.accumulation)
     fields = {"lease_items": str(lease_size(job.data.num_rows, step_size, settings.M))}
-    is_book_unused = book.data and not any(map(book.is_for, [plan, *others]))
-    if is_book_unused and not state.length.adds_up and run.data_rule != "own":
+    # `leased.data` is the ID of the dataset that the run has been leasing out, if any.
+    is_old_data_unused = bool(leased.data) and not any(map(leased.is_for, [plan, *others]))
+    if is_old_data_unused and not state.length.adds_up and run.data_rule != "own":
         fields["replaces_data"] = "yes"  # the user has changed or fixed the dataset
     if run.share_skipped:  # the earlier run has read the first samples
-        all_steps = run.budget_steps * assignment.division or assignment.steps
+        all_steps = (run.budget_steps * assignment.division) or assignment.steps
         fields["skipped_rows"] = str(int(run.share_skipped * all_steps) * step_size)
     return fields
 
 
-def before_life(state: WorkloadState, run: RunSettings, fields: Fields) -> Before:
+def state_before(state: WorkloadState, run: RunSettings, fields: Fields) -> Before:
     """Note the state before the record of a new life, with these `fields`, is applied."""
     name, processes = fields["learner"], state.view.processes
     return Before(
@@ -181,7 +188,7 @@ def before_life(state: WorkloadState, run: RunSettings, fields: Fields) -> Befor
     )
 
 
-def joined(
+def finish_join(
     state: WorkloadState,
     settings: ProtocolSettings,
     run: RunSettings,
@@ -201,6 +208,7 @@ def joined(
         out.note("length", f"with {member.name}'s config and data, the run has {steps:,} steps")
     if shares.sites_with_shares(state, run) and not before.had_shares:
         out.note("non-iid", share_status.describe_weighting(state, run))
+    # One of the first M sites may bring non-IID data late. The run then grows to make room for it.
     is_expected = before.is_new_site and not life.in_place_of and state.num_joined <= settings.M
     if is_expected and shares.are_in_force(state, run):
         merges.make_up_for_shares(state, settings, run, state.non_iid_why, out)

@@ -52,13 +52,14 @@ def update(
     state.scaled_s = state.view.now_s
     if state.view.phase not in (INITIAL, TRAINING):
         return
-    state.extent = extent.expected(state, settings, run)
-    was_scaled, state.is_scaled = state.is_scaled, _is_scaled(state, run)
+    state.extent = extent.expected(state, settings, run)  # sent with the factor, to warn if short
+    was_scaled = state.is_scaled
+    state.is_scaled = _is_scaled(state, run)
     if state.is_scaled != was_scaled:
         out.notify(state.view.roster.members)
     old, new = state.rate_factor, _factor(state, settings, run)
     is_close = max(old, new) < NOTICEABLE * min(old, new)
-    is_exact = new == 1 or run.rate_factor != "auto"
+    is_exact = new == 1 or run.rate_factor != "auto"  # these values apply even if they are close
     if new == old or (is_close and not is_exact):
         return
     state.rate_factor = new
@@ -69,12 +70,15 @@ def of_member(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> Scaling:
     """How one site scales its optimizer: the run's factor, adjusted for that site's batch."""
-    factor, division = state.rate_factor, _division(state, run, member)
-    assignment, per_site = state.plan_of(member).assignment, 1 - state.outer_momentum
+    factor = state.rate_factor
+    factor_per_site = 1 - state.outer_momentum
+    division = _division(state, run, member)  # b in the formula
+    assignment = state.plan_of(member).assignment
     if assignment.ends_itself and assignment.batch == "marked" and run.rate_factor == "auto":
-        # A placeholder has divided this loop's batch, but it still takes all the config's steps.
-        factor = min(factor, max(1.0, per_site * division))
-    num_sites = factor / per_site if factor > 1 else 1.0
+        # `{batch:N}` in the command has divided this script's batch by b, but the script still
+        # takes all the config's steps. It only does a b-th of the job, so M counts as at most b.
+        factor = min(factor, max(1.0, factor_per_site * division))
+    num_sites = factor / factor_per_site if factor > 1 else 1.0  # the formula, solved for M
     if state.is_scaled and run.rate_factor == "auto":
         # Adam shortens the steps of a smaller batch by sqrt(b). SGD doesn't, so it divides by b.
         is_sgd = state.plan_of(member).job.optimizer == "sgd"
@@ -82,10 +86,10 @@ def of_member(
     beta1_power = round(max(1.0, num_sites / division), 1)
     beta2_power = round(1 / division, 3) if state.trains_new_model else 1.0
     return Scaling(
-        factor,
-        beta1_power,
-        loop_seats.learning_rate_limit(state, settings, run, member),
-        beta2_power,
+        rate_factor=factor,
+        momentum_power=beta1_power,
+        learning_rate_limit=loop_seats.learning_rate_limit(state, settings, run, member),
+        beta2_power=beta2_power,
     )
 
 
@@ -114,7 +118,7 @@ def _factor(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
 
 def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune of a kind for which the formula has been measured."""
-    if not state.first_training or state.trains_new_model:
+    if not state.first_training or state.trains_new_model:  # unknown, or not a fine-tune
         return False
     has_placeholders = any(
         state.plan_of(member).assignment.batch in PLACEHOLDER_RULES

@@ -30,15 +30,15 @@ class LeaseReader:
         If the begun lease is no longer among them, as after the site has rejoined, its rest is
         skipped.
         """
-        places: list[int] = []
+        positions: list[int] = []
         for granted in leases:
-            if granted.lease > self.lease and len(places) < num_samples:
+            if granted.lease > self.lease and len(positions) < num_samples:
                 self.lease, self.num_drawn = granted.lease, 0
             if granted.lease == self.lease:
-                more = granted.places[self.num_drawn :][: num_samples - len(places)]
-                places += more
+                more = granted.places[self.num_drawn :][: num_samples - len(positions)]
+                positions += more
                 self.num_drawn += len(more)
-        return places
+        return positions
 
     def draw_lease(self, leases: Sequence[Granted]) -> range:
         """All positions of the next lease that hasn't been begun; empty if there is none."""

@@ -62,7 +62,7 @@ class Lease:
     """Whether the grant is on disk. The site only hears of the lease then."""
     is_begun: bool = False
     used_at_step: float = NEVER
-    """The step at which the site moved on to a later lease."""
+    """The step at which the site moved on to a later lease; `NEVER` (infinity) until it has."""
     num_blocks: int = 1
 
     @property
@@ -111,13 +111,13 @@ class LeaseBook:
         """The epoch from which new blocks are being handed out, counted from 0."""
         return self.num_dealt // self.blocks_per_epoch if self.items else 0
 
-    def places_of(self, blocks: range) -> range:
+    def positions_of(self, blocks: range) -> range:
         """The positions in the endless order that these blocks cover. They must be of one epoch."""
         epoch, first = divmod(blocks.start, self.blocks_per_epoch)
         one_epoch = range(epoch * self.items, (epoch + 1) * self.items)
         return one_epoch[first * self.size : (first + len(blocks)) * self.size]
 
-    def span_for(self, plan: Plan | None) -> int:
+    def blocks_per_lease(self, plan: Plan | None) -> int:
         """How many blocks a site gets at once, so that its leases begin and end with its batches.
 
         With blocks of 8 samples, a site with batches of 16 gets two blocks: 0 and 1, or 2 and 3.
@@ -125,8 +125,11 @@ class LeaseBook:
         if plan is None or plan.assignment.reading != "leased":
             return 1
         batch = plan.job.data.samples_in_batch(plan.job.replicas)
-        if batch == int(batch) and math.lcm(int(batch), self.size) <= MOST_BATCHES * batch:
-            return math.lcm(int(batch), self.size) // self.size
+        if batch == int(batch):  # a sampler that packs samples only has an average batch size
+            aligned = math.lcm(int(batch), self.size)
+            if aligned <= MOST_BATCHES * batch:
+                return aligned // self.size
+        # Blocks and batches can't be lined up, so just make the lease long enough.
         return math.ceil(FEWEST_STEPS * batch / self.size)
 
     def held_by(self, life: int) -> list[Lease]:
@@ -136,43 +139,47 @@ class LeaseBook:
     def to_read(self, life: int) -> tuple[Granted, ...]:
         """The leases to tell a life about: those that are on disk, and not yet used up."""
         unused = [lease for lease in self.held_by(life) if lease.used_at_step == NEVER]
-        places = {lease.number: self.places_of(lease.blocks) for lease in unused if lease.is_saved}
-        return tuple(Granted(number, each.start, len(each)) for number, each in places.items())
+        positions = {
+            lease.number: self.positions_of(lease.blocks) for lease in unused if lease.is_saved
+        }
+        return tuple(Granted(number, each.start, len(each)) for number, each in positions.items())
 
-    def grant(self, life: int, span: int = 1, takes_leftovers: bool = True) -> Lease:
-        """Lease an aligned group of `span` blocks: returned blocks if possible, or else new blocks.
+    def grant(self, life: int, num_blocks: int = 1, takes_leftovers: bool = True) -> Lease:
+        """Lease an aligned group of blocks: returned blocks if possible, or else new blocks.
 
         With `takes_leftovers`, a single returned block is leased if there is no whole group. New
         blocks that are skipped to align the group count as returned.
         """
         returned = set(self.returned)
-        groups = (self._group_of(block, span) for block in self.returned)
+        groups = (self._group_of(block, num_blocks) for block in self.returned)
         blocks = next((group for group in groups if returned.issuperset(group)), None)
         if blocks is None and returned and takes_leftovers:
             blocks = self._group_of(self.returned[0], 1)
         if blocks is None:
-            blocks = self._group_of(self.num_dealt, span)
-            if blocks.start < self.num_dealt:
-                blocks = self._group_of(blocks.stop, span)
+            blocks = self._group_of(self.num_dealt, num_blocks)
+            if blocks.start < self.num_dealt:  # part of that group is taken, so use the next
+                blocks = self._group_of(blocks.stop, num_blocks)
         return self._hold(life, Lease(self.next_number, blocks.start, num_blocks=len(blocks)))
 
-    def _group_of(self, block: int, span: int) -> range:
-        """The aligned group of `span` blocks that contains `block`, cut off at the epoch's end."""
+    def _group_of(self, block: int, num_blocks: int) -> range:
+        """The aligned group of `num_blocks` that contains `block`, cut off at the epoch's end."""
         in_epoch = block % self.blocks_per_epoch
-        first = block - in_epoch % span
-        return range(first, min(first + span, block - in_epoch + self.blocks_per_epoch))
+        first = block - in_epoch % num_blocks
+        return range(first, min(first + num_blocks, block - in_epoch + self.blocks_per_epoch))
 
     def saved(self, number: int, life: int, blocks: range) -> None:
         """Note that a grant is on disk. After a restart of the syncer, this also restores it."""
         if number >= self.next_number:
             self._hold(life, Lease(number, blocks.start, num_blocks=len(blocks)))
         for lease in self.held_by(life):
-            lease.is_saved = lease.is_saved or lease.number == number
+            if lease.number == number:
+                lease.is_saved = True
 
     def begin(self, life: int, number: int, step: int) -> None:
         """Note that a life is reading lease `number` at `step`, and has used its earlier leases."""
         for lease in self.held_by(life):
-            lease.is_begun = lease.is_begun or lease.number <= number
+            if lease.number <= number:
+                lease.is_begun = True
             if lease.number < number:
                 lease.used_at_step = min(lease.used_at_step, step)
 
@@ -194,12 +201,14 @@ class LeaseBook:
         """Return the blocks of a life that has ended."""
         for lease in self.by_life.pop(life, ()):
             self.returned = sorted([*self.returned, *lease.blocks])
-            self.repeats += len(self.places_of(lease.blocks)) if lease.is_begun else 0
+            if lease.is_begun:
+                self.repeats += len(self.positions_of(lease.blocks))
 
     def _hold(self, life: int, lease: Lease) -> Lease:
-        if lease.block < self.num_dealt:
+        """Enter a new lease in the book."""
+        if lease.block < self.num_dealt:  # it has returned blocks
             self.remove(lease.blocks)
-        self.returned += range(self.num_dealt, lease.block)
+        self.returned += range(self.num_dealt, lease.block)  # skipped to align it
         self.num_dealt = max(self.num_dealt, lease.blocks.stop)
         self.next_number = lease.number + 1
         self.by_life.setdefault(life, []).append(lease)

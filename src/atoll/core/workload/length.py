@@ -115,9 +115,9 @@ class Length:
         if self.ends_with_loops(run):  # plain loops start from their beginning
             return 0
         asked = self._asked(run)
-        if run.done_before or run.budget:
+        if run.done_before or run.budget:  # the run file says how much an earlier run has done
             return int(run.share_skipped * asked)
-        return max(0, min(self.resumed, asked - 1))
+        return max(0, min(self.resumed, asked - 1))  # a checkpoint. A length of 0 would be unknown
 
     def _asked(self, run: RunSettings) -> int:
         """The length that the user asked for: in the run file, or else in the sites' configs."""
@@ -126,7 +126,9 @@ class Length:
 
     def size_of(self, step_size: int) -> int:
         """How much a step with `step_size` samples counts. For 0, as much as the largest step."""
-        return (step_size or self.step_size) if self.step_size else 1
+        if not self.step_size:  # the length counts steps
+            return 1
+        return step_size or self.step_size
 
     def worth_of(self, plan: Plan | None) -> int:
         """How much one step of a site with this plan counts, if it has whole batches."""
@@ -134,12 +136,19 @@ class Length:
 
     def key_of(self, plan: Plan) -> str:
         """A plan's key in `by_dataset`. Epochs only add up over data that the user has declared."""
-        return {"auto": plan.dataset.declared_as, "own": plan.dataset.id, "same": ""}[self.data]
+        match self.data:
+            case "auto":  # datasets are apart if the sites' commands name them differently
+                return plan.dataset.declared_as
+            case "own":  # they are apart if their contents may differ
+                return plan.dataset.id
+            case "same":
+                return ""
 
     def due_by_dataset(self, run: RunSettings) -> dict[str, float]:
         """How much of each dataset's epochs this run has to train."""
-        if run.done_before:
+        if run.done_before:  # an earlier run has done the same fraction of every dataset
             return {key: (1 - run.share_skipped) * due for key, due in self.by_dataset.items()}
+        # A checkpoint has only trained on the dataset of the site that loaded it.
         is_loaded = self.checkpoint in self.plans.values()
         skipped = {self.key_of(self.checkpoint): self.resumed} if is_loaded else {}
         return {key: due - skipped.get(key, 0) for key, due in self.by_dataset.items()}
@@ -157,7 +166,8 @@ class Length:
 
         Adding up its epochs could double the run, and counting them once would skip samples.
         """
-        if run.budget or run.data_rule != "auto" or self.data != "auto" or not plan.job.epochs:
+        is_declared = run.data_rule != "auto" or self.data != "auto"
+        if is_declared or run.budget or not plan.job.epochs:
             return None
         for other_name, other in others.items():
             is_other = plan.dataset.id != other.dataset.id
@@ -180,8 +190,9 @@ class Length:
             return EDITS if may_shorten or is_longer else FOLLOWS
         if now.has_ended or not plan.job.epochs:
             return FOLLOWS
-        after = replace(self, data=self.rule_with(run.data_rule))
-        return FOLLOWS if after.key_of(plan) in map(after.key_of, self.plans.values()) else ADDS
+        key_of = replace(self, data=self.rule_with(run.data_rule)).key_of  # with today's settings
+        known_datasets = {key_of(other) for other in self.plans.values()}
+        return FOLLOWS if key_of(plan) in known_datasets else ADDS
 
     def _is_edited(self, plan: Plan, now: Situation) -> bool:
         """Whether the user has changed the length in this site's config.
@@ -193,14 +204,17 @@ class Length:
         if now.before is None:
             lengths = [_length_in(other.job) for other in self.plans.values()]
             return not now.others and length not in lengths
+        if length != _length_in(now.before.job):
+            return True
+        # The same number of epochs is another length if the dataset has changed at every site.
         has_new_epochs = bool(plan.job.epochs) and _epoch_of(plan) != _epoch_of(now.before)
         do_all_agree = all(_epoch_of(plan) == _epoch_of(other) for other in now.others.values())
-        return length != _length_in(now.before.job) or (has_new_epochs and do_all_agree)
+        return has_new_epochs and do_all_agree
 
     def _planned_with(self, name: str, plan: Plan, role: str, run: RunSettings) -> int:
         """What `planned` would be after this site had joined with this role."""
         trial = replace(self, plans=dict(self.plans))
-        trial.follow(name, plan, role, run.data_rule, self.founded_s)
+        trial.apply_join(name, plan, role, run.data_rule, self.founded_s)
         return trial.planned
 
     def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
@@ -214,27 +228,35 @@ class Length:
 
     # ------------------------------------------------------------ records
 
-    def follow(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
-        """Apply the record of a trusted site's join. `data` is the run's `data_rule` at that
-        time.
-        """
-        before, self.data = self.data, self.rule_with(data)
+    def apply_join(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
+        """Apply the record of a trusted site's join, with the run's setting `data` at that time."""
+        old_rule = self.data
+        self.data = self.rule_with(data)
         if role == FOLLOWS:
-            if self.data != before:
+            if self.data != old_rule:
                 self._add_up()
             return
-        plan, is_first = plan or Plan(), not self.founders
-        self.plans[name] = self._at_size_of_run(name, plan) if role == EDITS else plan
+        plan = plan or Plan()
+        self.plans[name] = self._with_old_step_size(name, plan) if role == EDITS else plan
         if role == FOUNDS:
-            self.founders, self.founded_s = sorted({*self.founders, name}), now_s
-        if role == FOUNDS and (is_first or self.step_size):
+            self._add_founder(name, plan, now_s)
+        else:
+            self._add_up()
+
+    def _add_founder(self, name: str, plan: Plan, now_s: float) -> None:
+        """Let a founder, whose plan is already in `plans`, set the step sizes and the length."""
+        is_first = not self.founders
+        self.founders = sorted({*self.founders, name})
+        self.founded_s = now_s
+        # If the first founder had no step size, the length counts steps, and has to keep that unit.
+        if is_first or self.step_size:
             assignments = [other.assignment for other in self.plans.values()]
             self.step_size = max(each.step_size for each in assignments) or self.step_size
-            sizes = (each.step_size * each.division for each in assignments)
-            self.config_step_size = max(1, self.step_size, *sizes)
+            undivided = (each.step_size * each.division for each in assignments)
+            self.config_step_size = max(1, self.step_size, *undivided)
         self._add_up()
-        if role == FOUNDS:
-            self.begin_with(plan if is_first else self.checkpoint)
+        # `resumed` is a fraction of the length, which may just have changed.
+        self.begin_with(plan if is_first else self.checkpoint)
 
     def recount(self) -> None:
         """Compute the length again, for an old snapshot that lacks some of the fields."""
@@ -250,6 +272,7 @@ class Length:
         self.checkpoint, self.resumed = plan, round(share * whole)
 
     def _amount_of(self, plan: Plan) -> int:
+        """The length that one plan asks for."""
         return plan.assignment.steps * self.worth_of(plan)
 
     def rule_with(self, rule: str) -> DataRule:
@@ -257,15 +280,18 @@ class Length:
 
         "auto" keeps the earlier rule, so that removing the setting doesn't shorten the run.
         """
-        return "own" if rule == "own" else "same" if rule == "same" else self.data
+        if rule == "own":
+            return "own"
+        return "same" if rule == "same" else self.data
 
-    def _at_size_of_run(self, name: str, plan: Plan) -> Plan:
+    def _with_old_step_size(self, name: str, plan: Plan) -> Plan:
         """An edited plan with its old step size, so that only its number of steps changes."""
         if plan.job.epochs or plan.job.ends_itself:
             return plan
-        sized = replace(plan.assignment, step_size=self.config_step_size, division=1)
         if name in self.plans:
             sized = self.plans[name].assignment
+        else:  # the site had no say in the length, so use the founders' step size
+            sized = replace(plan.assignment, step_size=self.config_step_size, division=1)
         return replace(plan, assignment=replace(sized, steps=plan.job.steps * sized.division))
 
     def _add_up(self) -> None:

@@ -10,6 +10,9 @@ loop is *late*, and is stopped once no seat has work for it. The rules are:
   from its own checkpoint, and only its end can show that.
 - A late loop's learning rate is limited (`learning_rate_limit`).
 
+The loops' `kind` says how they divide the work: "sliced" (slices of the same batches), "marked"
+(the command divides it into M parts), "own" (each has its own data) or "duplicate" (not at all).
+
 For example, b and c both crash while a trains on, and only b is restarted. Its loop is late. It
 trains what seat 1 still owes, moves to c's seat 2 if it has that data, and then stops.
 
@@ -62,49 +65,72 @@ def seat_new_loop(
     """Give a newly started loop a seat that owes work, if any does, and decide if it is whole."""
     if member not in _seated_loops(state, run):
         return
-    kind, own = kind_of(state, run), state.sites[member.name].seat
-    number = own
-    if not owes_work(state, settings, run, own):
-        number = next(iter(_free_seats(state, settings, run, member)), own)
+    number = state.sites[member.name].seat
+    if not owes_work(state, settings, run, number):
+        number = next(iter(_free_seats(state, settings, run, member)), number)
+    is_whole = _can_be_whole(state, settings, run, member, number)
+    # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
+    is_first_loop = state.loops.began_s == -NEVER
+    extends_start = is_whole and (is_first_loop or _is_run_starting(state, run))
     seat = state.seats.taken.get(number, Seat())
-    is_on_time = _is_on_time(state, run) or not (whole_loops(state) or ends_of(state))
-    is_whole = not seat.work and seat.end is None
-    if kind == "sliced":
-        plan = state.plan_of(member)
-        is_whole &= not slices.has_gap(state, number, plan, last_position(state))
-    elif kind == "marked":
-        is_whole &= number < settings.M
-    elif kind == "duplicate":
-        is_whole &= is_on_time
-    fields = {"is_whole": "yes"} if is_whole else {}
-    if is_whole and (_is_on_time(state, run) or state.loops.began_s == -NEVER):
-        fields["on_time_s"] = str(state.view.now_s)
-    began_at = seat.position(settings.P) if kind == "sliced" else seat.work
-    _record_seat(state, member, number, began_at, fields, out)
+    began_at = seat.position(settings.P) if kind_of(state, run) == "sliced" else seat.work
+    _record_seat(
+        state, member, number, began_at, out, is_whole=is_whole, extends_start=extends_start
+    )
+
+
+def _can_be_whole(
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    member: MemberView,
+    number: int,
+) -> bool:
+    """Whether a loop that starts now in seat `number` is needed from its first step to its last."""
+    seat = state.seats.taken.get(number, Seat())
+    if seat.work or seat.end is not None:  # an earlier loop has done some of this seat's work
+        return False
+    match kind_of(state, run):
+        case "sliced":  # not if other seats have already divided some batches without it
+            return not slices.has_gap(state, number, state.plan_of(member), last_position(state))
+        case "marked":  # the command has only made M parts
+            return number < settings.M
+        case "duplicate":  # don't make the run wait for a latecomer that only repeats another loop
+            return _is_run_starting(state, run) or not (whole_loops(state) or ends_of(state))
+        case _:
+            return True
 
 
 def update(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, out: Recorder
 ) -> None:
-    """Move loops to seats that owe work, make sure that one loop is whole, and update the
-    slices.
-    """
-    members, kind = _seated_loops(state, run), kind_of(state, run)
+    """Move idle loops to seats with work, make sure that a loop is whole, and update the slices."""
+    members = _seated_loops(state, run)
     if not members or state.view.phase not in (INITIAL, TRAINING):
         return
+    is_sliced = kind_of(state, run) == "sliced"
     for member in members:
-        seat, number = seat_of(state, member), state.sites[member.name].seat
-        if member.state != AWAY and not (seat.is_whole or left_in(state, settings, run, number)):
-            for free in _free_seats(state, settings, run, member)[:1]:
-                _record_seat(state, member, free, seat.began_at, {}, out)
+        if member.state == AWAY or _has_work_in_seat(state, settings, run, member):
+            continue
+        if free := _free_seats(state, settings, run, member):
+            began_at = seat_of(state, member).began_at
+            _record_seat(state, member, free[0], began_at, out, is_whole=False)
     if leader := _new_leader(state, run):
-        seat, number = seat_of(state, leader), state.sites[leader.name].seat
-        _record_seat(state, leader, number, seat.began_at, {"is_whole": "yes"}, out)
-    if kind == "sliced":
-        kept = _kept_seats(state, settings, run)
-        slices.divide(state, settings, members, kept, last_position(state), out)
+        number, began_at = state.sites[leader.name].seat, seat_of(state, leader).began_at
+        _record_seat(state, leader, number, began_at, out, is_whole=True)
+    if is_sliced:
+        reserved = _reserved_seats(state, settings, run)
+        slices.divide(state, settings, members, reserved, last_position(state), out)
     for member in members:
-        slices.follow(state, member, is_sliced=kind == "sliced")
+        slices.note_current_slice(state, member, is_sliced=is_sliced)
+
+
+def _has_work_in_seat(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
+) -> bool:
+    """Whether a loop has to stay in its seat: it is whole, or the seat still owes work."""
+    number = state.sites[member.name].seat
+    return seat_of(state, member).is_whole or bool(left_in(state, settings, run, number))
 
 
 def _record_seat(
@@ -112,11 +138,19 @@ def _record_seat(
     member: MemberView,
     number: int,
     began_at: float,
-    fields: dict[str, str],
     out: Recorder,
+    *,
+    is_whole: bool,
+    extends_start: bool = False,
 ) -> None:
-    """Log that a site's loop has seat `number`. `records.py` applies the record."""
-    left_at = slices.position_of(state, state.sites[member.name].seat)
+    """Log that a site's loop has seat `number`. `records.py` applies the record at once.
+
+    `began_at` is how much of the seat's work was already done when the loop began.
+    """
+    fields = {"is_whole": "yes"} if is_whole else {}
+    if extends_start:
+        fields["on_time_s"] = str(state.view.now_s)
+    left_at = slices.position_of(state, state.sites[member.name].seat)  # in its previous seat
     fields |= {"learner": member.name, "seat": str(number)}
     fields |= {"began_at": str(began_at), "left_at": str(left_at)}
     out.record("loop", fields, Reason("loop", f"{member.name} has seat {number}"), wait=False)
@@ -130,10 +164,13 @@ def _free_seats(
     gone.
     """
     kind, dataset = kind_of(state, run), state.plan_of(member).dataset
+    if kind == "duplicate":  # every seat has the same work, so moving gains nothing
+        return []
     found = []
-    for number in open_seats(state, settings, run) if kind != "duplicate" else ():
+    for number in open_seats(state, settings, run):
         seat = state.seats.taken.get(number, Seat())
         has_data = kind != "own" or dataset.id == seat.plan.dataset.id
+        # Its loop has ended early. If its command then succeeds, the seat owes nothing more.
         may_finish = seat.end is not None and not seat.end.is_final
         if has_data and not (state.view.roster.present(seat.site) or may_finish):
             found.append(number)
@@ -146,22 +183,25 @@ def _new_leader(state: WorkloadState, run: RunSettings) -> MemberView | None:
     if whole_loops(state) or any(seat.end for seat in state.seats.taken.values()):
         return None
     are_all_restarted = all(seat_of(state, member).began_at for member in members)
-    if is_length_as_planned(state) and not are_all_restarted:
+    if is_length_as_planned(state) and not are_all_restarted:  # the config says where it ends
         return None
-    return min(members, key=lambda member: member.incarnation)
+    return min(members, key=lambda member: member.incarnation)  # the first to have joined
 
 
-def _kept_seats(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
+def _reserved_seats(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> list[int]:
     """The empty seats whose slices are reserved for sites that are still expected to join."""
-    if not _is_on_time(state, run) or state.lists_own_data:
+    if not _is_run_starting(state, run) or state.lists_own_data:  # own data isn't sliced
         return []
     to_come = [name for name in state.unseen(settings.M) if name not in state.given_up]
     empty = [number for number in range(settings.M) if number not in state.seats.taken]
     return empty[: len(to_come)]
 
 
-def _is_on_time(state: WorkloadState, run: RunSettings) -> bool:
+def _is_run_starting(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the run is still starting, so that a site that first joins now is on time."""
+    # It is starting during the first loops' first steps, and for a while after each of them joins.
     steps = [
         member.own_steps for member in whole_loops(state) if not seat_of(state, member).began_at
     ]
@@ -216,8 +256,9 @@ def stretches_for(
     if kind_of(state, run) != "sliced" or member.name not in state.sites:
         return ()
     stretches = slices.stretches_of(state, state.sites[member.name].seat)
+    has_reported = bool(state.life_of(member).reached)
     has_slices = any(stretch.part.size for stretch in stretches)
-    if not (has_slices or state.life_of(member).reached):
+    if not (has_slices or has_reported):
         return ()
     return tuple(stretches[: slices.MOST_STRETCHES])
 
@@ -238,8 +279,9 @@ def learning_rate_limit(
     # No whole loop is running. This loop will be stopped before its own schedule has decayed, so
     # decay its learning rate in proportion to the work that is left.
     number = state.sites[member.name].seat
-    whole = due_of(state, settings, run, number) * state.life_of(member).part.size
-    share_left = min(1.0, left_in(state, settings, run, number) / whole) if whole else 1.0
+    slice_size = state.life_of(member).part.size  # 1 for whole batches
+    due = due_of(state, settings, run, number) * slice_size
+    share_left = min(1.0, left_in(state, settings, run, number) / due) if due else 1.0
     rate = member.report.metrics.get(LEARNING_RATE_METRIC)
     return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
 

@@ -10,6 +10,9 @@ With batches of 32 samples:
     40        25                   since then, three quarters
 
 A pseudo-gradient with steps 21 to 40 then earns (25 - 10) * 32 = 480 samples (`credit_for`).
+
+Each line of that table is a `Reached`, in the site's `Life.reached`. `Life.part` is the site's
+present slice, and its `size` is its fraction of the batch.
 """
 
 from __future__ import annotations
@@ -32,17 +35,18 @@ def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> N
     if not state.length.ends_with_loops(run):
         return
     number, sliced = state.sites[member.name].seat, member.report.received.sliced
-    slices.follow(state, member, is_sliced=kind_of(state, run) == "sliced")
-    reached = Reached(member.step, member.step, number, 0)
-    if sliced is not None:
+    slices.note_current_slice(state, member, is_sliced=kind_of(state, run) == "sliced")
+    if sliced is None:  # it trains on whole batches
+        reached = Reached(member.step, whole_steps=member.step, seat=number, position=0)
+    else:
         reached = Reached(member.step, sliced.whole_steps, sliced.seat, sliced.position)
     life = state.life_of(member)
-    if not life.reached:  # assume that its earlier steps had the slice that it has now
+    if not life.reached:  # add step 0. Assume that the earlier steps had its present slice
         whole_steps = reached.whole_steps - member.step * life.part.size
-        life.reached.append(Reached(0, whole_steps, reached.seat, 0))
+        life.reached.append(Reached(step=0, whole_steps=whole_steps, seat=reached.seat, position=0))
     life.reached.append(reached)
     # Drop the entries for steps that no future pseudo-gradient can contain.
-    settled = min(member.report.origins, default=0)
+    settled = min(member.report.origins, default=0)  # merged or dropped in every fragment
     while len(life.reached) > 2 and life.reached[1].step <= settled:
         del life.reached[0]
 
@@ -59,9 +63,10 @@ def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient)
     """How much of the run's length a pseudo-gradient's steps do, if that length isn't in tokens."""
     size, number = state.length.worth_of(state.plan_of(member)), state.sites[member.name].seat
     life = state.life_of(member)
-    if not life.reached:
+    if not life.reached:  # it isn't a plain loop, or hasn't reported yet
         return Credit(number, merged.steps * size * life.part.size)
-    first, last = (_reached_at(life, merged.at_step - back) for back in (merged.steps, 0))
+    first = _reached_at(life, merged.at_step - merged.steps)
+    last = _reached_at(life, merged.at_step)
     whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
     return Credit(last.seat, whole_steps * size, last.position, last.whole_steps)
 
@@ -85,9 +90,9 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
     seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
     plan = state.sites[name].plan or Plan()
     own_steps = steps + 1  # an unedited loop's first update is left out, but its batch isn't
-    lengths = plan.job.total_steps, seat.plan.job.total_steps  # they may differ after resuming
-    is_as_planned = any(ENOUGH * each <= own_steps <= each / ENOUGH + 1 for each in lengths if each)
-    is_early = not is_as_planned
+    # A loop that has resumed from a checkpoint has fewer steps than its seat. Accept either.
+    lengths = plan.job.total_steps, seat.plan.job.total_steps
+    is_early = not any(_is_about(own_steps, length) for length in lengths if length)
     work = seat.began_at + own_steps * state.length.worth_of(plan)
     if own_steps < seat.plan.job.total_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
@@ -96,3 +101,8 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
     else:  # it may have skipped batches, or changed its seat
         position = round(work) if is_early else planned_work(state, seat)
     return LoopEnd(work, position, is_early, is_confirmed)
+
+
+def _is_about(steps: int, planned: int) -> bool:
+    """Whether a loop's steps are within about 5% of the planned number."""
+    return ENOUGH * planned <= steps <= planned / ENOUGH + 1

@@ -6,7 +6,7 @@ make it longer. A *seat* is a numbered place in the run, which a replacement sit
 
     kind        when                                       each seat owes
     sliced      same data, and Atoll can slice batches     its slice of every batch (`slices.py`)
-    marked      placeholders divide the batch or length    an M-th of one loop
+    marked      the command has `{batch:N}`, `{length:N}`  an M-th of one loop
     own         the sites have different data              one loop
     duplicate   nothing divides the work, as in RL         nothing: any one loop is enough
 
@@ -15,18 +15,23 @@ and the run waits for it. Any other loop only trains what its seat still owes, a
 For example, with the kind "own" and loops of 100 steps: site b crashes with 60 steps merged. Its
 script starts again at step 0, so it isn't whole, and it is stopped after 40 steps.
 
-A loop's planned length may be a guess. If a loop ends early or runs on, its real end replaces the
-guess. Amounts of work are in the unit of the run's length, usually samples (`length.py`).
+A loop's planned length may be a guess, so the amount that is due comes from the best source:
+
+    1. the config, while no loop has contradicted it          `is_length_as_planned`
+    2. otherwise the loops that have ended                    `ends_of`, `due_of`
+    3. until one has, the whole loops' steps plus one round   `_round_ahead`
+
+Amounts of work are in the unit of the run's length, usually samples (`length.py`).
 
 `ledger.py` adds up what the seats owe, and `loop_seats.py` assigns loops to seats.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Literal
 
-from atoll.core.events import NEVER
 from atoll.core.job import PLACEHOLDER_RULES
 from atoll.core.method.interface import MemberView
 from atoll.core.plans import Plan
@@ -43,7 +48,8 @@ def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
     if not state.length.ends_with_loops(run):
         return None
     plans = [seat.plan for seat in state.seats.taken.values()]
-    rules, is_same = {plan.assignment.batch for plan in plans}, have_same_data(plans, run)
+    rules = {plan.assignment.batch for plan in plans}  # what Atoll does to each site's batch
+    is_same = have_same_data(plans, run)
     is_iid = is_same or run.distribution == "iid"  # any site can do any part of the work
     if is_iid and rules <= {"sliced"}:
         return "sliced"
@@ -74,10 +80,12 @@ def is_length_as_planned(state: WorkloadState) -> bool:
     ended = (seat for seat in state.seats.taken.values() if seat.end in ends)
     if not state.length.planned or not all(_has_planned_length(state, seat) for seat in ended):
         return False
-    return not any(
-        ENOUGH * (member.own_steps - 1) > seat_of(state, member).plan.job.total_steps
-        for member in whole_loops(state)
-    )
+    return not any(_has_overrun(state, member) for member in whole_loops(state))
+
+
+def _has_overrun(state: WorkloadState, member: MemberView) -> bool:
+    """Whether a running loop is clearly past its planned steps: by one step, and about 5%."""
+    return ENOUGH * (member.own_steps - 1) > seat_of(state, member).plan.job.total_steps
 
 
 def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
@@ -98,40 +106,48 @@ def share_of_leader(state: WorkloadState) -> float | None:
 def due_of(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
 ) -> float:
-    """The total work of seat `number`, counted as if it had whole batches; 0 while that is
-    unknown.
-    """
-    seat, kind = state.seats.taken.get(number, Seat()), kind_of(state, run)
-    planned = planned_work(state, seat)
-    if kind == "marked" and number >= settings.M:
+    """All the work that seat `number` has to do, as if on whole batches; 0 while unknown."""
+    seat, kind = _seat_numbered(state, number), kind_of(state, run)
+    if _is_surplus_seat(kind, number, settings):
         return 0.0
     if is_length_as_planned(state):
-        num_parts = settings.M if kind == "marked" else 1
-        return planned if kind == "own" else state.length.planned / num_parts
-    ends = ends_of(state)
-    # One machine would have stopped at the first early end. And a restarted loop only ends later.
-    if kind != "own":
-        return min((end.work for end in ends), default=0.0)
+        if kind == "own":
+            return planned_work(state, seat)
+        return state.length.planned / (settings.M if kind == "marked" else 1)
+    if kind == "own":
+        return _own_due_by_ends(state, seat)
+    # All seats run the same loop. One machine would have stopped at the first of their ends.
+    return min((end.work for end in ends_of(state)), default=0.0)
+
+
+def _is_surplus_seat(kind: Kind | None, number: int, settings: ProtocolSettings) -> bool:
+    """Whether a seat has no work, because the command has divided it all among seats 0 to M - 1."""
+    return kind == "marked" and number >= settings.M
+
+
+def _own_due_by_ends(state: WorkloadState, seat: Seat) -> float:
+    """The length of a loop over a seat's own data, once the config has turned out wrong."""
     if seat.end is not None and seat.end.is_final:
         return seat.end.work
     # This seat's loop is still running, so estimate its length from the loops that have ended.
-    scaled = [
+    ends = ends_of(state)
+    estimates = [
         other.end.work * _length_ratio(state, seat, other)
         for other in state.seats.taken.values()
         if other.end is not None and other.end in ends
     ]
-    return max(scaled, default=0.0)
+    return max(estimates, default=0.0)
 
 
 def _length_ratio(state: WorkloadState, seat: Seat, other: Seat) -> float:
     """How many times as long the loop of `seat` is as the loop of `other`."""
-    if planned_work(state, seat) and planned_work(
-        state, other
-    ):  # a wrong guess is as wrong at every site
-        return planned_work(state, seat) / planned_work(state, other)
-    # The loops may count steps or epochs, so assume whichever gives the longer loop.
-    ours, theirs = (each.plan.job.data.num_rows for each in (seat, other))
-    return max(1.0, ours / theirs) if theirs else 1.0
+    planned, other_planned = planned_work(state, seat), planned_work(state, other)
+    if planned and other_planned:  # a wrong guess is wrong by the same factor at every site
+        return planned / other_planned
+    # Loops that count steps are equally long, and loops that count epochs differ as their datasets
+    # do. Nobody knows which these are, so assume whichever gives the longer loop.
+    size, other_size = seat.plan.job.data.num_rows, other.plan.job.data.num_rows
+    return max(1.0, size / other_size) if other_size else 1.0
 
 
 def planned_work(state: WorkloadState, seat: Seat) -> int:
@@ -141,7 +157,7 @@ def planned_work(state: WorkloadState, seat: Seat) -> int:
 
 def trained_in(state: WorkloadState, number: int) -> float:
     """The work of seat `number` that is in the model, or is expected to be merged."""
-    seat = state.seats.taken.get(number, Seat())
+    seat = _seat_numbered(state, number)
     member = state.view.roster.members.get(seat.site)
     return seat.work + (state.life_of(member).unmerged if member else 0.0)
 
@@ -156,47 +172,64 @@ def left_in(
     """
     kind = kind_of(state, run)
     if kind == "sliced":
-        end = last_position(state)
-        if end == NEVER and (leaders := whole_loops(state)):
-            end = _furthest_position(state, leaders) + settings.H * state.length.size_of(0)
-        return slices.work_left(state, number, end)
-    if kind == "marked" and number >= settings.M:
+        return _left_of_slices(state, settings, number)
+    if _is_surplus_seat(kind, number, settings):
         return 0.0
     due = due_of(state, settings, run, number)
-    if not due or (state.loops.have_begun_again and not ends_of(state)):
-        due = NEVER if kind == "duplicate" else _round_ahead(state, settings, number)
+    # If every loop was restarted, the run outlasts its config, and only a loop's end shows by what.
+    is_end_unknown = not due or (state.loops.have_begun_again and not ends_of(state))
     if kind == "duplicate":
-        best = max(trained_in(state, other) for other in state.seats.taken)
-        return 0.0 if best >= ENOUGH * due and ends_of(state) else max(0.0, due - best)
+        return _left_of_duplicates(state, math.inf if is_end_unknown else due)
+    if is_end_unknown:
+        due = _round_ahead(state, settings, number)
     return max(0.0, due - trained_in(state, number))
 
 
-def _round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
-    """The work that seat `number` would have if it were a round ahead of the furthest whole
-    loop.
+def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
+    """The samples in a seat's slices, from where it is until the loops' end."""
+    end = last_position(state)
+    if end == math.inf and (running := whole_loops(state)):
+        round_samples = settings.H * state.length.size_of(0)  # H of the largest steps
+        end = _furthest_position(state, running) + round_samples
+    return slices.work_left(state, number, end)
+
+
+def _left_of_duplicates(state: WorkloadState, due: float) -> float:
+    """What the furthest seat has left, if all do the same work. Once a loop has ended, a few lost
+    steps are forgiven.
     """
-    seat, works = state.seats.taken.get(number, Seat()), []
-    for leader in whole_loops(state):
-        other, worth = seat_of(state, leader), state.length.worth_of(state.plan_of(leader))
-        work = other.began_at + (leader.own_steps + settings.H) * worth
-        works.append(work * _length_ratio(state, seat, other))
-    return max(works, default=NEVER)
+    furthest = max(trained_in(state, number) for number in state.seats.taken)
+    if ends_of(state) and furthest >= ENOUGH * due:
+        return 0.0
+    return max(0.0, due - furthest)
+
+
+def _round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
+    """The work that seat `number` would have if it were a round (H steps) ahead of the furthest
+    whole loop; infinite if no whole loop is running.
+    """
+    seat = _seat_numbered(state, number)
+    amounts = []
+    for member in whole_loops(state):
+        other = seat_of(state, member)
+        step_work = state.length.worth_of(state.plan_of(member))
+        work = other.began_at + (member.own_steps + settings.H) * step_work
+        amounts.append(work * _length_ratio(state, seat, other))
+    return max(amounts, default=math.inf)
 
 
 def last_position(state: WorkloadState) -> float:
-    """The sample position at which sliced loops end (`slices.py`); infinite while that is
-    unknown.
-    """
+    """Where sliced loops end, in samples of the order that they share; infinite while unknown."""
     ends, planned = ends_of(state), state.length.planned
     if early := [end.position for end in ends if end.is_early]:
-        return min(early)
+        return min(early)  # one machine would have stopped there
     if ends:
         return max(planned, *(end.position for end in ends))
-    is_beyond = (
-        state.loops.have_begun_again
-        or ENOUGH * _furthest_position(state, whole_loops(state)) > planned
-    )
-    return planned if is_length_as_planned(state) and not is_beyond else NEVER
+    # No loop has ended. The config holds, unless the loops will pass its end or already have.
+    has_passed = ENOUGH * _furthest_position(state, whole_loops(state)) > planned
+    if state.loops.have_begun_again or has_passed or not is_length_as_planned(state):
+        return math.inf
+    return planned
 
 
 def _furthest_position(state: WorkloadState, members: Iterable[MemberView]) -> int:
@@ -206,6 +239,7 @@ def _furthest_position(state: WorkloadState, members: Iterable[MemberView]) -> i
 
 def open_seats(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
     """The seats that still owe work."""
+    # With these kinds, seats 0 to M - 1 may owe work although no site has ever had them.
     has_fixed_seats = kind_of(state, run) in ("sliced", "marked")
     numbers = sorted({*state.seats.taken, *range(settings.M if has_fixed_seats else 0)})
     return [number for number in numbers if owes_work(state, settings, run, number)]
@@ -229,3 +263,8 @@ def whole_loops(state: WorkloadState) -> list[MemberView]:
 def seat_of(state: WorkloadState, member: MemberView) -> Seat:
     """The member's seat, or an empty seat if it has none."""
     return state.seats.of(member.name) or Seat()
+
+
+def _seat_numbered(state: WorkloadState, number: int) -> Seat:
+    """Seat `number`, or an empty seat if no site has had it yet."""
+    return state.seats.taken.get(number, Seat())

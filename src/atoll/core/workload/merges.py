@@ -5,9 +5,12 @@ the model. `workload.py` calls three functions for each merge:
 
 1. `credit`, before the merge: how much of the run's length each term does. For example, 24 steps
    of 8 samples earn 192 samples, or 96 if only half of them count (`shares.py`).
-2. `count`, once the merge is on disk: add that work to the sites and their seats (`seats.py`). A
-   restarted syncer repeats this for the merges in its log.
+2. `count`, once the merge is on disk: add that work to the sites and their *seats*, the numbers
+   that replacement sites inherit. A restarted syncer repeats this for the merges in its log.
 3. `watch`, with the mergers' measurements: look for signs of non-IID data (`iid.py`).
+
+`term.counts` is the fraction of a term that counts, from 0 to 1. It is below 1 if the site's
+non-IID data is too far ahead. A *rollback* is a merge that restores an earlier version.
 """
 
 from __future__ import annotations
@@ -22,16 +25,16 @@ from atoll.core.method.interface import Recorder
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import LEFT
-from atoll.core.workload import late_data, ledger, loop_steps, share_status, shares
+from atoll.core.workload import late_data, loop_steps, share_status, shares
 from atoll.core.workload.state import Missing, WorkloadState
 
 
 def credit(state: WorkloadState, run: RunSettings, term: MergeTerm, num_tokens: int) -> Credit:
     """How much of the run's length a trusted site's term does, and for which seat."""
-    found = loop_steps.credit_for(
-        state, state.view.roster.members[term.learner], term.pseudo_gradient
-    )
-    return replace(found, work=term.counts * (found.work if run.unit == "steps" else num_tokens))
+    member = state.view.roster.members[term.learner]
+    by_steps = loop_steps.credit_for(state, member, term.pseudo_gradient)
+    work = by_steps.work if run.unit == "steps" else num_tokens
+    return replace(by_steps, work=term.counts * work)
 
 
 def count(
@@ -42,21 +45,57 @@ def count(
     `spent_before` is how much of the length was merged before. `is_recovered` means that the merge
     was read from the log.
     """
-    _count_steps(state, run, merge, spent_before)
-    ledger.tally(state, run, merge, spent_before)
+    if merge.is_rollback and spent_before:
+        _scale_counts(state, state.view.spent / spent_before)
     for term in merge.terms:
-        member, sent = state.view.roster.members.get(term.learner), term.pseudo_gradient
-        if member is None or member.incarnation != sent.id.incarnation:
-            continue
-        state.life_of(member).counts = term.counts
-        if is_recovered and member.state != LEFT and term.credit is not None:
-            loop_steps.restore_position(state.life_of(member), sent.at_step, term.credit)
+        _count_term(state, run, merge.fragment, term)
+        _update_member(state, term, is_recovered)
     if merge.is_rollback:  # every site has to rejoin
         for member in state.view.roster.members.values():
             if member.state != LEFT:
                 why = "hasn't rejoined since the rollback"
                 state.missing[member.name] = Missing(state.view.now_s, why)
             state.forget(member)
+
+
+def _scale_counts(state: WorkloadState, kept: float) -> None:
+    """After a rollback, assume that each site and seat has `kept` the same fraction of its work."""
+    for site in state.sites.values():
+        site.steps *= kept
+        site.counted *= kept
+        site.work *= kept
+    for seat in state.seats.taken.values():
+        seat.work *= kept
+
+
+def _count_term(state: WorkloadState, run: RunSettings, fragment: int, term: MergeTerm) -> None:
+    """Add one term's steps and work to its site and its seat."""
+    site, steps = state.sites.get(term.learner), term.pseudo_gradient.steps
+    if site is None:  # a guest's work doesn't use up the run's length
+        return
+    # Each step is merged once for every fragment, so this merge only earns the fragment's share.
+    share = run.share_of_fragment(fragment, len(state.view.fragments))
+    if term.counts:
+        site.steps += share * steps
+        site.counted += share * steps * term.counts
+    earned = term.credit
+    if earned is None:  # the log of Atoll 0.6 has no credits
+        earned = Credit(site.seat, steps * term.counts * state.length.worth_of(site.plan))
+    site.work += earned.work * share
+    if seat := state.seats.taken.get(earned.seat):
+        seat.work += earned.work * share
+        if earned.position > seat.positions.get(fragment, 0):
+            seat.positions[fragment] = earned.position
+
+
+def _update_member(state: WorkloadState, term: MergeTerm, is_recovered: bool) -> None:
+    """Note a merged term at the member that sent it, unless that site has since rejoined."""
+    member, sent = state.view.roster.members.get(term.learner), term.pseudo_gradient
+    if member is None or member.incarnation != sent.id.incarnation:
+        return
+    state.life_of(member).counts = term.counts
+    if is_recovered and member.state != LEFT and term.credit is not None:
+        loop_steps.restore_position(state.life_of(member), sent.at_step, term.credit)
 
 
 def watch(
@@ -68,10 +107,11 @@ def watch(
     out: Recorder,
 ) -> None:
     """Look for signs of non-IID data, and note since when merging has been paused."""
-    if shares.may_be_non_iid(state, run) and (sign := _non_iid_sign(state, run, cosines)):
+    if shares.may_be_non_iid(state, run) and (sign := _look_for_sign(state, run, cosines)):
         make_up_for_shares(state, settings, run, sign, out)
         out.note("non-iid", share_status.describe_weighting(state, run))
     is_paused = not any(term.counts for term in merge.terms if not term.is_guest)
+    # `NEVER` is infinity, so `min` keeps the start of a pause that has already begun.
     state.held_since_s = min(state.held_since_s, state.view.now_s) if is_paused else NEVER
 
 
@@ -79,20 +119,23 @@ def make_up_for_shares(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, why: str, out: Recorder
 ) -> None:
     """Log why the data is non-IID, and lengthen the run if some dataset is behind its share."""
-    before, extra = state.length.total(run), late_data.extra_length(state, settings, run)
+    before = state.length.total(run)
+    extra = late_data.extra_length(state, settings, run)
     if (why, extra) != (state.non_iid_why, state.length.extra):
         fields = {"why": why, "extra": str(extra)}
         out.record("non-iid", fields, Reason("non-iid", why), wait=False)
-    length = state.length.total(run)
+    length = state.length.total(run)  # the record has been applied
     if length != before:
         shown = f"{state.length.in_config_steps(length, run):,} {run.unit}"
         out.note("length", f"so that all data gets its share, the run now has {shown}")
 
 
-def _non_iid_sign(
+def _look_for_sign(
     state: WorkloadState, run: RunSettings, cosines: Iterable[tuple[str, float]]
 ) -> str:
-    """Store a merge's cosines. Returns a sentence about a sign of non-IID data, if one shows."""
+    """Store a merge's cosines and the lowest loss, and return a sentence about any sign of non-IID
+    data. A site's cosine compares its update with the other sites' updates.
+    """
     sites = shares.expected_sites(state)
     data = {name: shares.data_key(name, site, run) for name, site in sites.items()}
     live = {
@@ -101,7 +144,7 @@ def _non_iid_sign(
         if member.name in sites
     }
     losses = [(signs.loss, name) for name, signs in live.items()]
-    state.lowest_loss, lowest = min(losses, default=(math.inf, ""))
+    state.lowest_loss, best = min(losses, default=(math.inf, ""))
     if len(set(data.values())) < 2:
         return ""  # all sites have the same data
     for name, cosine in cosines:
@@ -110,26 +153,7 @@ def _non_iid_sign(
         signs = live[name]
         if signs.opposes(cosine):
             return f"the work of {name} opposes that of the others"
-        is_other = data[name] != data[lowest]
-        if is_other and signs.is_far_above(live[lowest], state.view.spent, state.length.total(run)):
-            return (
-                f"the loss is {signs.loss:.3g} at {name}, but {state.lowest_loss:.3g} at {lowest}"
-            )
+        is_other = data[name] != data[best]
+        if is_other and signs.is_far_above(live[best], state.view.spent, state.length.total(run)):
+            return f"the loss is {signs.loss:.3g} at {name}, but {state.lowest_loss:.3g} at {best}"
     return ""
-
-
-def _count_steps(state: WorkloadState, run: RunSettings, merge: Merge, spent_before: int) -> None:
-    """Add a merge's steps to their sites. A rollback scales the counts down, as an estimate."""
-    if merge.is_rollback and spent_before:
-        for site in state.sites.values():
-            site.steps *= state.view.spent / spent_before
-            site.counted *= state.view.spent / spent_before
-            site.work *= state.view.spent / spent_before
-    for term in merge.terms:
-        if term.learner not in state.sites:
-            continue
-        site = state.sites[term.learner]
-        if term.counts:
-            share = run.share_of_fragment(merge.fragment, len(state.view.fragments))
-            site.steps += share * term.pseudo_gradient.steps
-            site.counted += share * term.pseudo_gradient.steps * term.counts

@@ -25,11 +25,13 @@ from atoll.core.workload.state import WorkloadState
 def progress_for(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> msg.RunProgress:
-    """The orders for one site, with the run's progress."""
+    """The orders for one site, with the run's progress. `RunProgress` documents each field."""
     skipped, length = state.length.skipped(run), state.length.total(run)
     site, book = state.sites.get(member.name), state.leases
-    seat = site.seat if site else member.incarnation
-    lease_items = book.size and book.size * book.span_for(state.plan_of(member))
+    seat = site.seat if site else member.incarnation  # a guest has no seat, but needs a number
+    lease_samples = 0
+    if book.size and state.has_leases_for(member):
+        lease_samples = min(book.items, book.size * book.blocks_per_lease(state.plan_of(member)))
     stretches = loop_seats.stretches_for(state, run, member)
     return msg.RunProgress(
         merged=state.length.in_config_steps(skipped + min(state.view.spent, length), run),
@@ -47,7 +49,7 @@ def progress_for(
         seat=seat,
         stream_position=member.report.received.stream_position or state.seats.rows.get(seat, 0),
         added_at=tuple(state.seats.added_at),
-        lease_items=min(book.items, lease_items) if state.has_leases_for(member) else 0,
+        lease_items=lease_samples,
         leases=book.to_read(member.incarnation),
         skipped=state.length.in_config_steps(skipped, run),
         adds_up=state.length.adds_up and not run.budget,
@@ -62,12 +64,15 @@ def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> Non
     if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member):
         return
     reserve = [lease for lease in book.held_by(incarnation) if not lease.is_begun]
-    for _ in range(min(report.ahead, MOST_AHEAD) - len(reserve)):
-        span = book.span_for(state.plan_of(member))
+    num_wanted = min(report.ahead, MOST_AHEAD)
+    for _ in range(num_wanted - len(reserve)):
+        num_blocks = book.blocks_per_lease(state.plan_of(member))
         # Single returned blocks go to the sites with the smallest leases, which they fit best.
         readers = [other for other in state.view.trusted() if state.has_leases_for(other)]
-        has_smallest_span = all(span <= book.span_for(state.plan_of(other)) for other in readers)
-        lease = book.grant(incarnation, span, takes_leftovers=has_smallest_span)
+        has_smallest_leases = all(
+            num_blocks <= book.blocks_per_lease(state.plan_of(other)) for other in readers
+        )
+        lease = book.grant(incarnation, num_blocks, takes_leftovers=has_smallest_leases)
         fields = {
             "lease": str(lease.number),
             **fields_of(lease),
@@ -96,10 +101,13 @@ def record_stream_position(
 ) -> None:
     """Log how far a site has read in its stream: once a round (H steps), and when it stops."""
     site, position = state.sites.get(member.name), member.report.received.stream_position
-    if site is None or position in (0, state.seats.rows.get(site.seat)):
+    if site is None or not position:  # a guest, or a site without a stream
+        return
+    if position == state.seats.rows.get(site.seat):  # the log already has it
         return
     life = state.life_of(member)
-    if member.step >= life.seated_step + settings.H or member.has_stopped or member.report.leaving:
+    steps_since_record = member.step - life.seated_step
+    if steps_since_record >= settings.H or member.has_stopped or member.report.leaving:
         life.seated_step = member.step
         reason = Reason("seat", f"{member.name} has read {position} samples of its stream")
         out.record("seat", {"seat": str(site.seat), "row": str(position)}, reason, wait=False)

@@ -14,8 +14,17 @@ steps are trained. `method/ending.py` then merges the rest.
 Unmerged work only counts while it is likely to reach the model (`method/unmerged.py`). If a site
 dies, progress falls, and the other sites make up for the lost work.
 
-Steps count by their samples (`length.py`). With batches of 8 and 2, four steps of the second site
-count like one step of the first.
+Amounts of work are in the unit of the run's length: usually samples, or else tokens (`length.py`).
+Progress has four measures, because it has four consumers:
+
+    measure             unit     is                                   used for
+    state.progress      work     all three parts above                the input of `ledger.count`
+    count.trained       work     that, less any dataset's surplus     stopping the sites
+    state.done          0 to 1   that, as a fraction of the length    learning rate schedules
+    fraction_to_show    0 to 1   that, less the steps under way       progress bars
+
+The two fractions include what an earlier run or a checkpoint has trained (`Length.skipped`), so
+they continue where they were.
 """
 
 from __future__ import annotations
@@ -33,24 +42,43 @@ from atoll.core.workload.state import WorkloadState
 def set_unmerged(
     state: WorkloadState, run: RunSettings, member: MemberView, amounts: Sequence[float]
 ) -> None:
-    """Set a site's unmerged work from its `amounts` for each fragment, and update the run's sum."""
+    """Set a site's unmerged work, and update the run's sum.
+
+    `amounts` has the site's unmerged steps for each fragment, or tokens if the length is in tokens.
+    """
+    work_per_amount = state.worth_of(member) if run.unit == "steps" else 1
+    work = run.mean_over_fragments([amount * work_per_amount for amount in amounts])
+    unmerged = _fraction_counted(state, member) * work
     life = state.life_of(member)
-    worth = state.worth_of(member) if run.unit == "steps" else 1
-    unmerged = life.counts * run.mean_over_fragments([amount * worth for amount in amounts])
     state.unmerged += unmerged - life.unmerged
     life.unmerged = unmerged
 
 
+def _fraction_counted(state: WorkloadState, member: MemberView) -> float:
+    """How much of a site's work is expected to count: as much as in its last merge.
+
+    This is 1, unless the site's non-IID data is too far ahead of the others' (`shares.py`).
+    """
+    return state.life_of(member).counts
+
+
 def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> None:
     """Compute the run's progress again, and which sites are *resting*: stopped until needed."""
-    merged = run.mean_over_fragments([fragment.spent for fragment in state.view.fragments])
-    state.progress = merged + (state.unmerged if state.view.has_quorum(settings) else 0.0)
+    state.progress = run.mean_over_fragments([fragment.spent for fragment in state.view.fragments])
+    if state.view.has_quorum(settings):  # otherwise there are too few sites to merge anything
+        state.progress += state.unmerged
     count = ledger.count(state, settings, run)
-    state.done, state.due = share_of(count.trained, count, state, run), count.whole.due
+    state.done = fraction_of_run(count.trained, count, state, run)
+    state.due = count.whole.due
+
     if state.length.ends_with_loops(run):
-        state.is_trained, state.resting = False, loop_seats.resting_sites(state, settings, run)
-    elif late_data.is_half_reached(state, settings, run):
-        state.is_trained, state.resting = False, late_data.have_shown_data(state, settings, run)
+        # The scripts run to their own end, so no count can end the run.
+        state.is_trained = False
+        state.resting = loop_seats.resting_sites(state, settings, run)
+    elif late_data.is_second_half_reserved(state, settings, run):
+        # A late site's data may be non-IID. The others wait, so that it can still get its share.
+        state.is_trained = False
+        state.resting = late_data.sites_with_known_data(state, settings, run)
     else:
         state.is_trained = count.is_trained
         state.resting = [] if count.is_trained else _trained_sites(state, count)
@@ -58,12 +86,12 @@ def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
 
 def _trained_sites(state: WorkloadState, count: ledger.Count) -> list[str]:
     """The sites that have nothing left to train, while other sites' datasets aren't done."""
-    if not count.is_spare_trained:
+    if not count.is_pool_trained:  # there is still work that any site may do
         return []
-    behind = [part for part in count.datasets if not ledger.is_trained(part)]
-    owing = {number for part in behind for number in part.seats}
-    seats = sorted(state.seats.taken.items())
-    return [seat.site for number, seat in seats if seat.site and number not in owing]
+    unfinished = [dataset for dataset in count.datasets if not ledger.is_trained(dataset)]
+    needed = {number for dataset in unfinished for number in dataset.seats}
+    seats = sorted(state.seats.taken.items())  # a seat is a site's number in the run
+    return [seat.site for number, seat in seats if seat.site and number not in needed]
 
 
 def must_stop(state: WorkloadState, member: MemberView) -> bool:
@@ -73,28 +101,34 @@ def must_stop(state: WorkloadState, member: MemberView) -> bool:
     return state.view.phase == FINISHING
 
 
-def share_of(amount: float, count: ledger.Count, state: WorkloadState, run: RunSettings) -> float:
+def fraction_of_run(
+    amount: float, count: ledger.Count, state: WorkloadState, run: RunSettings
+) -> float:
     """An amount of work as a fraction of the run, including what was trained before a resume."""
     skipped, length = state.length.skipped(run), count.whole.due
     return min(1.0, max(0.0, skipped + amount) / (skipped + length)) if length else 0.0
 
 
-def shown(state: WorkloadState, run: RunSettings, count: ledger.Count) -> float:
+def fraction_to_show(state: WorkloadState, run: RunSettings, count: ledger.Count) -> float:
     """The progress that users see, from 0 to 1. It leaves out the steps that are under way."""
-    skipped, length = state.length.skipped(run), count.whole.due + count.unseen_due
-    if not length:
+    skipped = state.length.skipped(run)
+    length = count.whole.due + count.unseen_due  # with the data of sites that have yet to join
+    if not length:  # it isn't known yet
         return run.share_skipped
-    if state.view.outcome is not None:
+    if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
     # If every loop was restarted, the run lasts until the leading loop ends, whatever is merged.
-    if state.loops.have_begun_again and (own := loops.share_of_leader(state)) is not None:
-        return own
+    if state.loops.have_begun_again and (leader := loops.share_of_leader(state)) is not None:
+        return leader
     under_way = math.fsum(
-        state.life_of(member).counts * member.report.steps_ahead * step_worth(state, run, member)
+        _fraction_counted(state, member)
+        * member.report.steps_ahead
+        * step_worth(state, run, member)
         for member in state.view.roster.everybody()
         if state.life_of(member).unmerged
     )
-    return min(1.0, (skipped + max(count.merged, count.trained - under_way)) / (skipped + length))
+    finished = max(count.merged, count.trained - under_way)
+    return min(1.0, (skipped + finished) / (skipped + length))
 
 
 def step_share(state: WorkloadState, run: RunSettings, member: MemberView) -> float:

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from itertools import count
 
 from atoll.core.bounded import remember
 from atoll.core.events import NEVER
@@ -82,34 +83,51 @@ def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
     old = view.roster.members.get(name)
     if old is not None and old.incarnation > int(fields["incarnation"]):
         return  # a newer life of this site has already begun
-    is_new = name not in view.processes
+    is_new_site = name not in view.processes
     is_new_process = view.processes.get(name) != fields["process"]
     if is_new_process and name in state.sites:
         state.sites[name].begin_process()
+    _replace_life(state, name, old, fields)
+    is_guest = "guest" in fields  # an untrusted site, which gets no seat and sets no length
+    if is_guest:
+        state.sites.pop(name, None)  # the name may have been a trusted site's
+    else:
+        _note_trusted_site(state, M, name, is_new_site)
+    _end_absence(state, name, is_new_site)
+    if is_guest:
+        return
+    # After the run's end, a site only gets the final model, unless its config lengthens the run.
+    if view.phase != ENDED or fields["role"] == EDITS:
+        _take_seat(state, name, is_new_process)
+    elif is_new_site:
+        state.sites[name].is_too_late = True
+    if "furthest_row" in fields:  # the site reads a stream, which the seats divide
+        state.seats.take_stream(state.sites[name].seat, M, int(fields["furthest_row"]))
+    _update_length(state, name, fields)
+    _begin_leasing(state, name, fields)
+
+
+def _replace_life(state: WorkloadState, name: str, old: MemberView | None, fields: Fields) -> None:
+    """Create a site's new `Life`, and end that of its `old` member, if it is rejoining."""
     life = Life(Plan.from_record(fields), fields.get("training", ""))
     if life.plan is not None and "guest" not in fields and not life.plan.dataset.id:
-        life.plan = joining.with_dataset(state, name, life.plan, fields["data"])  # from Atoll 0.6
+        # Records of Atoll 0.6 have no dataset IDs.
+        life.plan = joining.with_dataset(state, name, life.plan, fields["data"])
     if old is not None:
         life.in_place_of = state.life_of(old).in_place_of
         state.forget(old)
     state.lives[name] = life
-    if "guest" in fields:
-        state.sites.pop(name, None)  # the name may have been a trusted site's
-    else:
-        _note_trusted_site(state, M, name, is_new)
-    if is_new:  # it replaces the site that has been missing longest, if it can
-        replaceable = (other for other in state.missing if absences.may_replace(state, name, other))
-        life.in_place_of = next(replaceable, "")
-    state.missing.pop(life.in_place_of if is_new else name, None)
-    if name not in state.sites:
+
+
+def _end_absence(state: WorkloadState, name: str, is_new_site: bool) -> None:
+    """A known site is no longer missing. A new one replaces the site missing longest, if it can."""
+    if not is_new_site:
+        state.missing.pop(name, None)
         return
-    if view.phase != ENDED or fields["role"] == EDITS:  # otherwise it only gets the final model
-        _take_seat(state, name, is_new_process)
-    elif is_new:
-        state.sites[name].is_too_late = True
-    if "furthest_row" in fields:
-        state.seats.take_stream(state.sites[name].seat, M, int(fields["furthest_row"]))
-    _follow_plan(state, name, fields)
+    replaceable = (other for other in state.missing if absences.may_replace(state, name, other))
+    replaced = next(replaceable, "")
+    state.lives[name].in_place_of = replaced
+    state.missing.pop(replaced, None)
 
 
 def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) -> None:
@@ -129,59 +147,79 @@ def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) ->
 
 
 def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
-    """Give a joining site a seat.
-
-    A site keeps its seat, unless another site has taken it meanwhile. Otherwise it inherits the
-    first free seat that had the same dataset, or gets a new seat.
-    """
-    plan, taken = state.lives[name].plan or NO_PLAN, state.seats.taken
-    here = [member.name for member in state.view.roster.everybody()]
-    expected = {*here, *state.missing, *state.listed}
-    in_use = {state.sites[other.name].seat for other in _other_trusted_sites(state, name)}
-    own = [number for number, seat in taken.items() if seat.site == name]
-    free = [
-        number
-        for number, seat in sorted(taken.items())
-        if seat.site not in expected and number not in in_use and seat.end is None
-        if seat.plan.dataset.id == plan.dataset.id
-    ]
-    first_unused = min({*range(len(taken) + 1)} - taken.keys())
-    number = next(iter(own or free), first_unused)
-    seat, site = taken.setdefault(number, Seat(plan=plan)), state.sites[name]
+    """Give a joining site a seat."""
+    site, plan = state.sites[name], state.lives[name].plan or NO_PLAN
+    number = _choose_seat(state, name, plan)
+    seat = state.seats.taken.setdefault(number, Seat(plan=plan))
     site.is_too_late = False
-    if is_new_process:
+    if is_new_process:  # its script has started again
         state.seats.doubt_end_of(name)
-        site.has_finished = seat.is_whole = False
+        site.has_finished = False
+        seat.is_whole = False  # a `loop` record will say if the new loop runs to its own end
         if not plan.assignment.ends_itself:
             seat.end = None
     # A loop that resumes from its own checkpoint has fewer steps left, but its seat isn't shorter.
     is_resumed = plan.job.ends_itself and plan.job.total_steps < seat.plan.job.total_steps
     seat.plan = replace(seat.plan, dataset=plan.dataset) if is_resumed else plan
-    seat.site, site.seat = name, number
+    seat.site = name
+    site.seat = number
+
+
+def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:
+    """The number of a joining site's seat.
+
+    A site keeps its seat, unless another site has taken it meanwhile. Otherwise it inherits the
+    first abandoned seat that had the same dataset, or gets a new seat.
+    """
+    taken = state.seats.taken
+    for number, seat in taken.items():
+        if seat.site == name:
+            return number
+    here = [member.name for member in state.view.roster.everybody()]
+    expected = {*here, *state.missing, *state.listed}
+    in_use = {state.sites[other.name].seat for other in _other_trusted_sites(state, name)}
+    for number, seat in sorted(taken.items()):
+        is_abandoned = seat.site not in expected and number not in in_use and seat.end is None
+        if is_abandoned and seat.plan.dataset.id == plan.dataset.id:
+            return number
+    return next(number for number in count() if number not in taken)
 
 
 def _other_trusted_sites(state: WorkloadState, name: str) -> list[MemberView]:
     return [member for member in state.view.trusted() if member.name != name]
 
 
-def _follow_plan(state: WorkloadState, name: str, fields: Fields) -> None:
-    """Update the run's length and its leased dataset from a trusted site's `incarnation` record."""
-    plan, planned = state.lives[name].plan, state.length.planned
-    state.length.follow(name, plan, fields["role"], fields["data"], state.view.now_s)
-    if plan is None:
+def _update_length(state: WorkloadState, name: str, fields: Fields) -> None:
+    """Update the run's length from a trusted site's `incarnation` record."""
+    plan, planned_before = state.lives[name].plan, state.length.planned
+    state.length.apply_join(name, plan, fields["role"], fields["data"], state.view.now_s)
+    if plan is None or not plan.assignment.ends_itself:
         return
-    is_longer = state.length.planned > planned and fields["role"] == EDITS
+    # The user has lengthened a plain loop, and started it again. It runs from its first step, so
+    # forget what the seats have done.
+    is_longer = state.length.planned > planned_before and fields["role"] == EDITS
     is_alone = not any(other.connected for other in _other_trusted_sites(state, name))
-    if is_longer and plan.assignment.ends_itself and is_alone:
-        state.loops = Loops()  # longer loops start from their beginning
+    if is_longer and is_alone:
+        state.loops = Loops()
         state.seats.taken = {state.sites[name].seat: Seat(name, plan)}
-    is_free = not state.leases.items or "replaces_data" in fields
-    if "lease_items" in fields and is_free:
-        data, size = plan.job.data, int(fields["lease_items"])
-        number = state.leases.next_number
-        state.leases = LeaseBook(data.num_rows, size, plan.dataset.id, next_number=number)
-        epoch, offset = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
-        state.leases.num_dealt = epoch * state.leases.blocks_per_epoch + offset // size
+
+
+def _begin_leasing(state: WorkloadState, name: str, fields: Fields) -> None:
+    """Begin to lease out a joining site's dataset, if it offers that and no other is in use."""
+    plan = state.lives[name].plan
+    is_other_in_use = state.leases.items > 0 and "replaces_data" not in fields
+    if plan is None or "lease_items" not in fields or is_other_in_use:
+        return
+    num_samples, block_size = plan.job.data.num_rows, int(fields["lease_items"])
+    state.leases = LeaseBook(
+        items=num_samples,
+        size=block_size,
+        data=plan.dataset.id,
+        next_number=state.leases.next_number,
+    )
+    # Begin after the samples that an earlier run has read.
+    epoch, offset = divmod(int(fields.get("skipped_rows", 0)), num_samples)
+    state.leases.num_dealt = epoch * state.leases.blocks_per_epoch + offset // block_size
 
 
 def _end_life(state: WorkloadState, fields: Fields) -> None:
@@ -204,7 +242,7 @@ def _end_life(state: WorkloadState, fields: Fields) -> None:
 def _enter_phase(state: WorkloadState, fields: Fields) -> None:
     """Apply a `phase` record. Its `initialiser` is the site that sent the initial weights."""
     old, new = state.view.phase, fields["phase"]
-    if old == INITIAL and new != SUSPENDED:
+    if old == INITIAL and new != SUSPENDED:  # the initial weights are saved
         state.length.founded_s = state.view.now_s
         if initialiser := state.sites.get(fields.get("initialiser", "")):
             state.length.begin_with(initialiser.plan or NO_PLAN)
@@ -221,25 +259,29 @@ def _finish(state: WorkloadState, fields: Fields) -> None:
     if not end.is_final:
         return
     for seat in state.seats.taken.values():
-        # A restarted loop only counted as whole because no loop had shown where the run ends.
-        seat.is_whole &= not seat.began_at
+        # A restarted loop was only left to run to its own end because no loop had shown where the
+        # run ends. Now it can be stopped when its seat's work is done.
+        if seat.began_at:
+            seat.is_whole = False
     if "is_needed" not in fields:  # non-IID data stays missing
         state.missing.pop(name, None)
 
 
 def _list_sites(state: WorkloadState, fields: Fields) -> None:
     """Apply a `listed` record. Its `spare` sites have finished, and aren't started again."""
-    names, spare = fields["sites"].split(), fields.get("spare", "").split()
+    names = fields["sites"].split()
+    left_stopped = fields.get("spare", "").split()
     for name in state.listed:
-        if name not in names:
+        if name not in names:  # the user no longer wants this site
             state.seats.vacate(name)
             if name not in state.view.processes:
                 state.missing.pop(name, None)
-    state.listed, state.lists_own_data = names, "has_own_data" in fields
+    state.listed = names
+    state.lists_own_data = "has_own_data" in fields
     state.idle_since_s = NEVER
     for name in names:
         if name in state.sites:
-            state.sites[name].has_finished = name in spare
+            state.sites[name].has_finished = name in left_stopped
         if name in state.given_up:
             state.missing[name] = Missing(state.view.now_s, "it is being started again")
 
@@ -248,15 +290,19 @@ def _seat_loop(state: WorkloadState, P: int, fields: Fields) -> None:
     """Apply a `loop` record: a plain loop has begun in a seat, or has moved to another seat."""
     name, number = fields["learner"], int(fields["seat"])
     site = state.sites[name]
-    if number != site.seat:
+    if number != site.seat:  # it leaves its old seat, whose work it has trained
         old = state.seats.taken[site.seat]
         reached = int(fields["left_at"])
         old.positions = {p: max(reached, old.positions.get(p, 0)) for p in range(P)}
-        old.site, old.is_whole, site.seat = "", False, number
+        old.site = ""
+        old.is_whole = False
+        site.seat = number
         state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
     seat = state.seats.taken[number]
-    seat.is_whole, seat.began_at = "is_whole" in fields, float(fields["began_at"])
-    state.loops.have_begun_again |= seat.is_whole and seat.began_at > 0
+    seat.is_whole = "is_whole" in fields  # whether the loop runs to its own end
+    seat.began_at = float(fields["began_at"])
+    if seat.is_whole and seat.began_at > 0:
+        state.loops.have_begun_again = True
     if "on_time_s" in fields:
         state.loops.began_s = float(fields["on_time_s"])
 
@@ -271,7 +317,9 @@ def _add_slicings(state: WorkloadState, fields: Fields) -> None:
     kept = [slicing for slicing in loops.divisions if slicing.first_sample < new[0].first_sample]
     loops.divisions = [*kept, *new]
     for number, seat in state.seats.taken.items():
-        seat.is_whole &= number in new[0].slices  # its loop will skip batches
+        if number not in new[0].slices:  # its loop will skip batches, so it has to be stopped
+            seat.is_whole = False
     for slicing in new:
         starts = [part.start for part in slicing.slices.values()]
-        loops.have_overlapped |= starts.count(0) > 1
+        if starts.count(0) > 1:  # two seats have the batch's first samples
+            loops.have_overlapped = True

@@ -91,7 +91,9 @@ def describe_slowest_data(
     if not times_s:
         return ""
     slowest = max(times_s, key=times_s.__getitem__)
-    if times_s[slowest] * math.fsum(speeds_by_data(state, run).values()) < WORTH_TELLING:
+    # Without shares, every step would count, and the run would go at the sum of the speeds.
+    slowdown = times_s[slowest] * math.fsum(speeds_by_data(state, run).values())
+    if slowdown < WORTH_TELLING:
         return ""
     who = enumerated([name for name, data in data_keys(state, run).items() if data == slowest])
     share = shares_of(state, settings, run)[slowest]
@@ -142,6 +144,7 @@ def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> 
     found = {}
     for name, site in sorted(state.sites.items()):
         data, plan = data_key(name, site, run), site.plan or Plan()
+        # The size of this site's steps, relative to a step of the config.
         size = state.length.size_of(site.step_size) / state.length.config_step_size
         if site.counted and run.unit == "steps":  # its steps may have had slices of their batches
             size = site.work / site.counted / state.length.config_step_size

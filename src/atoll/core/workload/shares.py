@@ -125,6 +125,7 @@ def shares_among(
         for name, site in sites.items()
     }
     if run.distribution == "non-iid" and state.num_to_come(settings.M):
+        # Keep a share for the sites to come, so that merging waits for their data.
         sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
     whole = math.fsum(sizes.values())
     return {data: size / whole for data, size in sizes.items()}
@@ -140,20 +141,29 @@ def weigh(
     fragment: FragmentView,
     terms: Sequence[MergeTerm],
 ) -> Weighed:
-    """Scale the terms of a merge (one for each pseudo-gradient) by the shares of their data."""
+    """Scale the terms of a merge (one for each pseudo-gradient) by the shares of their data.
+
+    A merge is the mean of `term.scale` times each pseudo-gradient, weighted by `term.weight`. Here
+    all weights become equal, and the scales carry the shares. The result also has the fragment's
+    new `leads`: how many steps each dataset is ahead of the slowest.
+    """
     keys = data_keys(state, run)
     with_share = [term for term in terms if term.learner in keys]
     if not with_share:
         return Weighed(tuple(terms), tuple(fragment.leads.items()))
     shares = shares_of(state, settings, run)
-    offered, largest = dict.fromkeys(shares, 0.0), max(shares.values())
+    # Add up the steps that each dataset offers. A dataset with a third of the largest share needs
+    # a third of the steps to keep up, so each of its steps is offered as three.
+    offered = dict.fromkeys(shares, 0.0)
+    largest = max(shares.values())
     for term in with_share:
         key = keys[term.learner]
         steps = term.pseudo_gradient.steps * _relative_step_size(state, term.learner)
         offered[key] += steps * term.scale * largest / shares[key]
     limited = _limit_leads(state, settings, run, fragment, offered)
 
-    per_step, boosts = step_weight(state, settings, run), _loss_boosts(state, run, shares)
+    per_step = step_weight(state, settings, run)
+    boosts = _loss_boosts(state, run, shares)
     # These terms keep their total weight, so the guests' part of the merge is unchanged.
     weight = math.fsum(term.weight for term in with_share) / len(with_share)
 
@@ -162,6 +172,7 @@ def weigh(
         if key is None:  # a guest, or a site without a share for now
             return term
         counts = limited.counted[key] / offered[key]  # the fraction of this term that counts
+        # The fraction of this pseudo-gradient that should be in the merge.
         wanted = counts * per_step * boosts[key] * _relative_step_size(state, term.learner)
         # The merge takes the mean of these terms, so multiply by their number to get `wanted`.
         scale = term.scale * min(1.0, wanted) * len(with_share)
@@ -260,6 +271,7 @@ def step_weight(state: WorkloadState, settings: ProtocolSettings, run: RunSettin
     speeds = speeds_by_data(state, run)
     # The steps per second that count in the whole run, which the slowest dataset limits.
     counted_speed = min(speeds.get(key, 0.0) / share for key, share in shares.items())
+    # How many steps the sites take for each that counts: 1 if no dataset is ahead.
     taken_per_counted = math.fsum(speeds.values()) / counted_speed if counted_speed else 1.0
     most_sites_with_same_data = max(Counter(data.values()).values())
     return min(max(shares.values()) * taken_per_counted, 1 / most_sites_with_same_data)

@@ -15,7 +15,8 @@ samples, and one slicing per line:
     130          22       10       a site has taken seat 1. It first trains batches 70 to 89
 
 A new slicing begins beyond every batch that any site has drawn, so no sample is dealt twice.
-`loop_seats.py` calls `divide` about once a second, and `dealing.py` cuts the batches at each site.
+`loop_seats.py` calls `divide` about once a second, and `slicer.py` cuts the batches at each site.
+The run's slicings are in `state.loops.divisions`, and a site's present slice is its `Life.part`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from atoll.core.workload.state import Slicing, WorkloadState
 
 FEWEST_STEPS = 3
 """A site's speed is only known after this many steps with its current slice."""
-NEWS_STEPS = 4
+DELAY_STEPS = 4
 """A site's processes need up to this many steps to agree on a message from the syncer."""
 CLEAR_GAIN = 1.1
 """New slices must make the slowest loop this many times as fast. A new batch shape may make a
@@ -101,7 +102,7 @@ def has_gap(state: WorkloadState, number: int, plan: Plan, end: float) -> bool:
     )
 
 
-def follow(state: WorkloadState, member: MemberView, is_sliced: bool) -> None:
+def note_current_slice(state: WorkloadState, member: MemberView, is_sliced: bool) -> None:
     """Note which slice a loop has now. If the slice has changed, restart the timing of its
     steps.
     """
@@ -110,7 +111,8 @@ def follow(state: WorkloadState, member: MemberView, is_sliced: bool) -> None:
     part = WHOLE if slicing is None else slicing.slices[number]
     life = state.life_of(member)
     if part != life.part:
-        life.part, life.timed_s = part, NEVER
+        life.part = part
+        life.timed_s = NEVER  # not timed yet: the step under way may still have the old slice
         life.timed_step = max(life.timed_step, member.step + 1)
     if life.timed_s == NEVER and member.step >= life.timed_step:
         life.timed_step, life.timed_s = member.step, member.stepped_s
@@ -120,46 +122,58 @@ def divide(
     state: WorkloadState,
     settings: ProtocolSettings,
     members: Sequence[MemberView],
-    kept: Sequence[int],
+    reserved: Sequence[int],
     end: float,
     out: Recorder,
 ) -> None:
     """Log a new slicing if the seats have changed, or if their speeds call for other slices.
 
-    `members` are the running loops, `kept` are the seats that are reserved for sites to come, and
+    `members` are the running loops, `reserved` are the seats kept for sites to come, and
     `end` is the position at which the loops end.
     """
-    if any(member.state == AWAY and member.report.number for member in members):
-        return  # that site may be training on, and nobody knows how far it has come
+    if any(member.state == AWAY and member.report.number > 0 for member in members):
+        return  # that site has reported before. It may be training on, and nobody knows how far
     by_seat = {state.sites[member.name].seat: member for member in members}
-    seats, slicings = sorted([*by_seat, *kept]), state.loops.divisions
+    seats = sorted([*by_seat, *reserved])
     plans = [state.plan_of(member) for member in members]
-    timed = {number: _cost_s(state, member) for number, member in by_seat.items()}
-    is_timed = not kept and all(timed.values())
-    costs_s = timed if is_timed else dict.fromkeys(seats, 1.0)
-    period = min(plan.job.global_batch_size for plan in plans)
-    grid = math.lcm(*(plan.job.global_batch_size for plan in plans))  # where all batches begin
-    first_sample = ceil_div(_first_undealt(state, settings, members), grid) * grid
-    last = slicings[-1].slices if slicings else {}
-    if sorted(last) != seats:
+
+    # Seats count as equally fast until every one has been timed.
+    costs_s = {number: _cost_s(state, member) for number, member in by_seat.items()}
+    are_all_timed = not reserved and all(costs_s.values())
+    if not are_all_timed:
+        costs_s = dict.fromkeys(seats, 1.0)
+
+    # A slicing has to begin where a batch begins at every site, whatever its batch size.
+    batch_sizes = [plan.job.global_batch_size for plan in plans]
+    period, alignment = min(batch_sizes), math.lcm(*batch_sizes)
+    first_sample = ceil_div(_first_undrawn(state, settings, members), alignment) * alignment
+
+    old_seats = sorted(state.loops.divisions[-1].slices) if state.loops.divisions else []
+    if old_seats != seats:
         slices = _slices_of(seats, costs_s, plans)
-    elif is_timed and (faster := _faster_slices(state, by_seat, costs_s, first_sample, end)):
+    elif are_all_timed and (faster := _faster_slices(state, by_seat, costs_s, first_sample, end)):
         slices = faster
     else:
         return
-    new = [(first_sample, period, slices)]
-    # A seat that comes back first trains what it owes. The others keep their slices meanwhile, so
-    # that all loops end together.
-    staying = [number for number in seats if number in last]
-    owed = [work_left(state, number, first_sample) for number in by_seat if number not in last]
-    if any(owed) and any(number in by_seat for number in staying):
-        caught_up_at = first_sample + math.ceil(max(owed) * len(staying) / grid) * grid
-        new = [
-            (first_sample, period, _slices_of(staying, costs_s, plans)),
-            (caught_up_at, period, slices),
-        ]
-    reason = Reason("slices", f"new slices from position {first_sample}")
-    out.record("slices", {"divisions": json.dumps(new)}, reason, wait=False)
+
+    # A seat that comes back first trains the slices that it had missed. Meanwhile the seats that
+    # stayed divide the new batches without it, so that all loops end together.
+    staying = [number for number in seats if number in old_seats]
+    returning = [number for number in by_seat if number not in old_seats]
+    backlog = max((work_left(state, number, first_sample) for number in returning), default=0.0)
+    if backlog and any(number in by_seat for number in staying):
+        caught_up_at = first_sample + math.ceil(backlog * len(staying) / alignment) * alignment
+        meanwhile = Slicing(first_sample, period, _slices_of(staying, costs_s, plans))
+        _record(state, [meanwhile, Slicing(caught_up_at, period, slices)], out)
+    else:
+        _record(state, [Slicing(first_sample, period, slices)], out)
+
+
+def _record(state: WorkloadState, slicings: Sequence[Slicing], out: Recorder) -> None:
+    """Log new slicings, and tell all sites. `records.py` applies the record."""
+    encoded = json.dumps([(each.first_sample, each.period, each.slices) for each in slicings])
+    reason = Reason("slices", f"new slices from position {slicings[0].first_sample}")
+    out.record("slices", {"divisions": encoded}, reason, wait=False)
     out.notify(state.view.roster.members)
 
 
@@ -175,24 +189,32 @@ def _faster_slices(
     A slow site is behind by then, so it gets less than its speed suggests, and all loops end
     together.
     """
-    last, seats, members = state.loops.divisions[-1].slices, sorted(by_seat), by_seat.values()
-    is_current = all(state.life_of(by_seat[seat]).part == last[seat] for seat in seats)
-    if not is_current or first_sample >= end:
+    old, seats = state.loops.divisions[-1].slices, sorted(by_seat)
+    have_all_adopted = all(state.life_of(by_seat[seat]).part == old[seat] for seat in seats)
+    if not have_all_adopted or first_sample >= end:
         return None
+    members = by_seat.values()
     plans = [state.plan_of(member) for member in members]
-    num_steps = min(member.step - state.life_of(member).timed_step for member in members)
-    gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve the pause
+
+    # First, the speeds alone must justify a change. The fewer steps were timed, the more a pause
+    # may have distorted them, and the larger the gain has to be.
+    num_timed = min(member.step - state.life_of(member).timed_step for member in members)
+    min_gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_timed / 2)  # two sites would halve the pause
     by_speed = _slices_of(seats, costs_s, plans)
-    if _longest_s(last, costs_s, {}) < gain * _longest_s(by_speed, costs_s, {}):
+    if _longest_s(old, costs_s) < min_gain * _longest_s(by_speed, costs_s):
         return None
-    behind = {seat: work_left(state, seat, first_sample) / (end - first_sample) for seat in seats}
-    slices = _slices_of(seats, costs_s, plans, behind)
-    if _longest_s(last, costs_s, behind) < CLEAR_GAIN * _longest_s(slices, costs_s, behind):
+
+    # Second, the gain must remain with each seat's backlog: its samples before `first_sample`, as
+    # a fraction of all samples after it.
+    remaining = end - first_sample
+    backlogs = {seat: work_left(state, seat, first_sample) / remaining for seat in seats}
+    new = _slices_of(seats, costs_s, plans, backlogs)
+    if _longest_s(old, costs_s, backlogs) < CLEAR_GAIN * _longest_s(new, costs_s, backlogs):
         return None
-    return slices
+    return new
 
 
-def _first_undealt(
+def _first_undrawn(
     state: WorkloadState, settings: ProtocolSettings, members: Sequence[MemberView]
 ) -> int:
     """A position that no loader will have reached before it hears of a new slicing."""
@@ -202,12 +224,13 @@ def _first_undealt(
     positions += [seat.end.position for seat in state.seats.taken.values() if seat.end]
     for member in members:
         number, sliced = state.sites[member.name].seat, member.report.received.sliced
-        if next_slicing(state, number) is not None:
-            num_steps = NEWS_STEPS + (settings.beat_s / member.step_s if member.step_s else 0)
-            drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
-            positions.append(
-                drawn + math.ceil(num_steps) * state.length.worth_of(state.plan_of(member))
-            )
+        if next_slicing(state, number) is None:  # it has no slices to draw
+            continue
+        # Its loader has prefetched, and goes on drawing until the next heartbeat has been applied.
+        drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
+        steps_per_beat = settings.beat_s / member.step_s if member.step_s else 0
+        step_samples = state.length.worth_of(state.plan_of(member))
+        positions.append(drawn + math.ceil(DELAY_STEPS + steps_per_beat) * step_samples)
     return max(positions)
 
 
@@ -222,21 +245,24 @@ def _cost_s(state: WorkloadState, member: MemberView) -> float:
 
 
 def _longest_s(
-    slices: dict[int, BatchSlice], costs_s: dict[int, float], behind: dict[int, float]
+    slices: dict[int, BatchSlice],
+    costs_s: dict[int, float],
+    backlogs: dict[int, float] | None = None,
 ) -> float:
     """The time that the slowest seat needs for its slice and its backlog, up to a common factor."""
-    return max((part.size + behind.get(seat, 0)) * costs_s[seat] for seat, part in slices.items())
+    backlogs = backlogs or {}
+    return max((part.size + backlogs.get(seat, 0)) * costs_s[seat] for seat, part in slices.items())
 
 
 def _slices_of(
     seats: Sequence[int],
     costs_s: dict[int, float],
     plans: Sequence[Plan],
-    behind: dict[int, float] | None = None,
+    backlogs: dict[int, float] | None = None,
 ) -> dict[int, BatchSlice]:
     """`slices_for`, with the costs, the backlogs and the result keyed by seat."""
-    backlogs = [behind[seat] for seat in seats] if behind else None
-    slices = slices_for([costs_s[seat] for seat in seats], plans, backlogs)
+    in_order = [backlogs[seat] for seat in seats] if backlogs else None
+    slices = slices_for([costs_s[seat] for seat in seats], plans, in_order)
     return dict(zip(seats, slices, strict=True))
 
 
@@ -252,19 +278,22 @@ def slices_for(
     If the batch is too small for all sites, their slices overlap.
     """
     num_pairs = min(plan.job.data.batch_size for plan in plans) // 2
+    # Each site needs a minimum of samples, as for BatchNorm.
     fewest = min(num_pairs, math.ceil(max(plan.job.least_rows for plan in plans) / 2))
     sites = range(len(costs_s))
-    before = [num_pairs * backlogs[site] if backlogs else 0.0 for site in sites]
+    backlog_pairs = [num_pairs * backlogs[site] if backlogs else 0.0 for site in sites]
     # Pairs that are certain to go to a site are dealt at once, because batches may be large.
-    num_spare = max(0, num_pairs - fewest * len(costs_s))
+    num_free = max(0, num_pairs - fewest * len(costs_s))
     speed = math.fsum(1 / cost_s for cost_s in costs_s)
-    pairs = [max(fewest, int(num_spare / costs_s[site] / speed - before[site])) for site in sites]
+    pairs = [
+        max(fewest, int(num_free / costs_s[site] / speed - backlog_pairs[site])) for site in sites
+    ]
     for _ in range(num_pairs - total(pairs)):
-        first = min(sites, key=lambda site: (before[site] + pairs[site] + 1) * costs_s[site])
+        first = min(sites, key=lambda site: (backlog_pairs[site] + pairs[site] + 1) * costs_s[site])
         pairs[first] += 1
     slices, start = [], 0
     for count in pairs:
-        if start + count > num_pairs:
+        if start + count > num_pairs:  # the batch is used up, so overlap with the first slices
             start = 0
         slices.append(BatchSlice(start / num_pairs, (start + count) / num_pairs))
         start += count

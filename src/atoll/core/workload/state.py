@@ -8,7 +8,8 @@
     Seat          a numbered place in the run, which a replacement site inherits (`seats.py`)
 
 A *plain loop* is a script that runs to its own end (`loops.py`). Snapshots store these dataclasses
-by field name, so some fields keep an older word, such as "rows" for samples.
+by field name, so some fields keep an older word, such as "rows" for samples. A time of `NEVER`
+(infinity) means that the event hasn't happened.
 """
 
 from __future__ import annotations
@@ -90,6 +91,7 @@ class TrustedSite:
     counted: float = 0.0
     """The part of `steps` that counted, because its data wasn't too far ahead (`shares.py`)."""
     signs: Signs = field(default_factory=Signs)
+    """The evidence that its data is non-IID (`iid.py`)."""
     losses: RecentLosses = field(default_factory=RecentLosses)
     process_rows: int = 0
     process_tokens: int = 0
@@ -148,7 +150,7 @@ class Loops:
     """What a run of plain loops has decided, besides its seats. See `loops.py` and `slices.py`."""
 
     began_s: float = -NEVER
-    """When the last site that was on time joined."""
+    """When the last site that was on time joined; minus infinity before the first."""
     divisions: list[Slicing] = field(default_factory=list)
     """The run's slicings, in the order of their positions."""
     have_overlapped: bool = False
@@ -173,7 +175,9 @@ class WorkloadState(_WithView):
     seats: Seats = field(default_factory=Seats)
 
     lives: dict[str, Life] = field(default_factory=dict)
+    """The sites that are in the run now, by name."""
     sites: dict[str, TrustedSite] = field(default_factory=dict)
+    """The trusted sites that have ever joined, by name."""
     missing: dict[str, Missing] = field(default_factory=dict)
     """Missing sites, starting with the one that has been missing longest."""
     listed: list[str] = field(default_factory=list)
@@ -263,12 +267,14 @@ class WorkloadState(_WithView):
         if self.listed:
             return [name for name in self.listed if name not in seen]
         given_up = [name for name in self.missing if name not in seen]
-        return [*given_up, *[UNNAMED] * (M - self.num_joined - len(given_up))]
+        num_unnamed = M - self.num_joined - len(given_up)
+        return given_up + [UNNAMED] * num_unnamed
 
     @property
     def num_joined(self) -> int:
         """How many sites have joined, including guests. A site and its replacement count once."""
-        return len(self.seats.taken) + len(self.view.processes.keys() - self.sites.keys())
+        guests = self.view.processes.keys() - self.sites.keys()
+        return len(self.seats.taken) + len(guests)
 
     def num_to_come(self, M: int) -> int:
         """How many of the run's first M sites have yet to join."""

@@ -32,33 +32,38 @@ ALL_FINISHED = "the training loops have ended by themselves"
 
 
 def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Stop | None:
-    """Why the run has to begin to end now; None if it goes on.
-
-    This also updates `idle_since_s`. A run is idle while no site adds to the model and some site
-    is waiting for another. After `max_held_s` of that, the run stops.
-    """
+    """Why the run has to begin to end now; None if it goes on. This updates `idle_since_s`."""
     if state.is_trained:
         return Stop("trained", ALL_TRAINED)
-    has_ended = any(seat.end for seat in state.seats.taken.values())
-    # Merging is paused while non-IID data is absent. Resting sites have trained their own part.
+    has_loop_ended = any(seat.end for seat in state.seats.taken.values())
+    # Merging is paused while non-IID data is absent. A *resting* site has trained all that its data
+    # needs. In both cases, and after a loop has ended, some sites are waiting for others.
     is_paused = state.held_since_s != NEVER and bool(shares.absent_sites(state, settings, run))
-    is_waiting = has_ended or is_paused or any(map(state.view.roster.present, state.resting))
-    # These sites could add to the model, though perhaps only once their links are back.
+    is_any_resting = any(map(state.view.roster.present, state.resting))
+    is_any_waiting = has_loop_ended or is_paused or is_any_resting
+    # The sites that could add to the model, though perhaps only once their links are back.
     able = [each for each in state.view.trusted() if not (is_paused or each.name in state.resting)]
-    is_adding = any(member.state != AWAY for member in able)
-    # If all sites are gone and none has finished or failed, the run just waits for them.
-    goes_on = is_adding or not (is_waiting or state.given_up)
-    if goes_on or late_data.is_half_reached(state, settings, run):
+
+    # 1. The run goes on if a site is training, or if it only has to wait: for sites that are all
+    # gone without having finished or failed, or for a late site's data.
+    is_any_training = any(member.state != AWAY for member in able)
+    may_all_return = not (is_any_waiting or state.given_up)
+    if is_any_training or may_all_return or late_data.is_second_half_reserved(state, settings, run):
         state.idle_since_s = NEVER
         return None
+
+    # 2. Nobody is training. The run ends if it is nearly all trained, or if nobody can come.
     if not able and ledger.is_enough(state, settings, run, is_final=False):
-        return Stop("trained", ALL_FINISHED if has_ended else ALL_TRAINED)
+        return Stop("trained", ALL_FINISHED if has_loop_ended else ALL_TRAINED)
     awaited = _awaited(state, settings, run, is_paused) or [member.name for member in able]
     if not awaited:
         if names := sorted(state.given_up):
             return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
         return Stop("nobody_left", ALL_FINISHED)
-    state.idle_since_s = min(state.idle_since_s, state.view.now_s) if is_waiting else NEVER
+
+    # 3. Some site may still come. If other sites are kept waiting, it has `max_held_s` to do so.
+    # `NEVER` is infinity, so `min` keeps the time at which the waiting began.
+    state.idle_since_s = min(state.idle_since_s, state.view.now_s) if is_any_waiting else NEVER
     if state.view.now_s < state.idle_since_s + run.max_held_s:
         return None
     waited = duration(run.max_held_s)
@@ -76,10 +81,11 @@ def _awaited(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, is_paused: bool
 ) -> list[str]:
     """The sites that aren't here, but may still come and train."""
-    holders = [seat.site for seat in state.seats.taken.values() if seat.site]
+    joined = [seat.site for seat in state.seats.taken.values() if seat.site]  # and not removed
     missing = [name for name in state.missing if name not in state.view.guests]
     names = []
-    for name in dict.fromkeys([*holders, *missing, *state.listed, *state.unseen(settings.M)]):
+    started, never_joined = state.listed, state.unseen(settings.M)
+    for name in dict.fromkeys([*joined, *missing, *started, *never_joined]):
         member, site = state.view.roster.present(name), state.sites.get(name)
         is_here = member is not None and member.state != AWAY
         is_done = name in state.given_up or (site is not None and site.has_finished)
@@ -117,9 +123,9 @@ def judge(
             return Ending("suspended", why)
         case "nobody_left" if state.given_up:
             return Ending("suspended", f"{stop.why}. Fix the error that its log shows")
-        case "nobody_left" if not loops.kind_of(state, run):
+        case "nobody_left" if not loops.kind_of(state, run):  # trainers, and no plain loops
             return Ending("incomplete", f"{stop.why}, before the run's length was trained")
-        case "nobody_left" if not loops.open_seats(state, settings, run):
+        case "nobody_left" if not loops.open_seats(state, settings, run):  # no loop has work left
             return Ending("incomplete", f"{stop.why}, but some of their work isn't in the model")
         case "nobody_left":
             why = f"{stop.why}, but some of their work is undone, or isn't in the model"

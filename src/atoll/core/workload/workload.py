@@ -5,8 +5,9 @@ datasets, learning rates or the run's length. It asks a `Workload` about those, 
 has happened. `JobWorkload` is that object. Nearly all of its methods only call the module that has
 the rule, so this file also serves as an index. `method/interface.py` documents each method.
 
-A *member* is a site that is currently in the run, and `report` is its latest report. A method that
-gets `out` may write log records and notify sites through it.
+A *member* is a site that is currently in the run, and `report` is its latest report. Its *life*
+lasts from joining until leaving. Its *orders* say which data to read, at which learning rate, and
+when to stop. A function that gets `out` may write log records and notify sites through it.
 """
 
 from __future__ import annotations
@@ -145,12 +146,12 @@ class JobWorkload:
 
     def apply(self, kind: str, fields: Fields) -> None:
         if kind == "incarnation":
-            self._before = joining.before_life(self.state, self.run, fields)
+            self._before = joining.state_before(self.state, self.run, fields)
         records.apply(self.state, self.settings, kind, fields)
 
     def on_join(self, member: MemberView, out: Recorder) -> Mapping[str, str]:
         assert self._before is not None, "a life begins with a record"
-        return joining.joined(self.state, self.settings, self.run, member, self._before, out)
+        return joining.finish_join(self.state, self.settings, self.run, member, self._before, out)
 
     def on_step(self, member: MemberView, num_steps: int) -> None:
         state, report, site = self.state, member.report, self.state.sites.get(member.name)
@@ -180,10 +181,10 @@ class JobWorkload:
     def on_departure(
         self, member: MemberView, has_left: bool, why: str, since_s: float, out: Recorder
     ) -> Fields:
-        return absences.departure(self.state, self.run, member, has_left, why, since_s, out)
+        return absences.decide_departure(self.state, self.run, member, has_left, why, since_s, out)
 
     def on_loop_end(self, member: MemberView, num_unsent_steps: int, out: Recorder) -> None:
-        absences.loop_ended(self.state, self.settings, self.run, member, num_unsent_steps, out)
+        absences.record_loop_end(self.state, self.settings, self.run, member, num_unsent_steps, out)
 
     def on_forget(self, member: MemberView) -> None:
         self.state.forget(member)

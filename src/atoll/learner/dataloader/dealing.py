@@ -27,7 +27,9 @@ from torch.utils.data import DataLoader
 
 from atoll.core.job import Assignment, Job
 from atoll.core.messages import RunProgress
-from atoll.core.workload.dealing import Epochs, LoaderState, Slicer
+from atoll.core.workload.dealing import LoaderState
+from atoll.core.workload.epoch_ends import Epochs
+from atoll.core.workload.slicer import Slicer
 from atoll.learner.data import reserve_for
 from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.epochs import SeededEpochs
@@ -58,30 +60,33 @@ class Dealer:
 
     def __init__(self, learner: LearnerRuntime, job: Job, assignment: Assignment) -> None:
         self._learner, self._job, self._assignment = learner, job, assignment
-        self._hands = WeakKeyDictionary[DataLoader[Any], LoaderState]()
+        self._states = WeakKeyDictionary[DataLoader[Any], LoaderState]()
         """The state of each loader whose batches the dealer provides."""
         self._main: DataLoader[Any] | None = None
         """The loader that the job describes. Other loaders are only shuffled with this site's
         seed.
         """
         self._models: Sequence[nn.Module] = ()
+        """The models of an unedited loop, from `follow`; otherwise empty."""
         self._modes: list[bool] = []
         """The models' `training` flags at the first step. A batch is only for training if the flags
         are the same, which also covers loops that train in `eval()` mode."""
         self._stepped_s = 0.0
+        """When the last step ended."""
         self._seed_index: int | None = None
+        """See `_choose_seed_index`; None until the first training loader is known."""
         self._num_adopted = Counter[int]()
         """How many loaders of each length were adopted, so that each gets a different seed."""
         self.num_prefetched = 0
         """How many batches the loop may have drawn before `follow` was called."""
-        self.slicer = Slicer(job, self._heard)
+        self.slicer = Slicer(job, self._run_progress)
         has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
-        self.epochs = Epochs(job, assignment, self._heard, has_own_epochs, learner.progress)
+        self.epochs = Epochs(job, assignment, self._run_progress, has_own_epochs, learner.progress)
         self._undo = ExitStack()
         sampler_hook.install()
         sampler_hook.dealers[:] = [self]
 
-    def _heard(self) -> RunProgress:
+    def _run_progress(self) -> RunProgress:
         return self._learner.run_progress
 
     @property
@@ -92,8 +97,8 @@ class Dealer:
     @property
     def epoch(self) -> int:
         """The epoch that the main loader's latest lease belongs to."""
-        hand = None if self._main is None else self._hands.get(self._main)
-        return hand.epoch if hand else 0
+        state = None if self._main is None else self._states.get(self._main)
+        return state.epoch if state else 0
 
     def share(self, loader: DataLoader[Any]) -> None:
         """Make this the main training loader, and provide its batches from now on."""
@@ -115,7 +120,8 @@ class Dealer:
         self.slicer.num_whole_steps = WHOLE_STEPS
         self._seed_index = self._choose_seed_index(indexed[-1].original if indexed else ())
         # With several processes, only the first may have a loader. Then nothing is divided.
-        if all(self._learner.exchange(loader is not None)) and not is_stream(loader):
+        do_all_have_loaders = all(self._learner.exchange(loader is not None))  # an all-gather
+        if do_all_have_loaders and not is_stream(loader):
             self.share(cast(DataLoader[Any], loader))
 
     def stepped(self) -> None:
@@ -150,7 +156,7 @@ class Dealer:
 
     def knows(self, loader: DataLoader[Any]) -> bool:
         """Whether the dealer provides this loader's training batches."""
-        return loader in self._hands
+        return loader in self._states
 
     def trains_on(self, watched: WatchedSampler) -> bool:
         """Whether the batch that this sampler is about to yield is for training."""
@@ -165,10 +171,10 @@ class Dealer:
 
     def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
         """This site's remaining batches of an epoch, of which `first` have been drawn."""
-        hand = self._hands[watched.loader]
-        if hand.leases is not None:
-            return hand.leased_epoch(first, self.epochs)
-        return self.slicer.epoch(hand, first) if hand.is_sliced else hand.own_epoch(first)
+        state = self._states[watched.loader]
+        if state.leases is not None:
+            return state.leased_epoch(first, self.epochs)
+        return self.slicer.epoch(state, first) if state.is_sliced else state.own_epoch(first)
 
     def _adopt(self, loader: DataLoader[Any]) -> None:
         """Begin to provide a loader's batches, and request leases for them if the run has any."""
@@ -181,15 +187,20 @@ class Dealer:
             self._limit_prefetching(loader)
             reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
             leases = learner.shared_samples(job.data.num_rows, reserve)
-        sampler, rank = original_sampler(loader), self._seed_index or 0
+            if not leases.num_ahead:  # the run hands out no leases to this site
+                leases = None
+        sampler = original_sampler(loader)
+        rank = self._seed_index or 0
+        # In its own order, site number k of M begins k/M of the way into each epoch.
         seat = 0 if learner.terms.has_own_data else learner.run_progress.seat
-        self._hands[loader] = LoaderState(
+        start = (seat * length // learner.terms.protocol.M) % max(1, length)
+        self._states[loader] = LoaderState(
             common=SeededEpochs(sampler, f"{learner.run_seed}/{rank}"),
             own=SeededEpochs(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
             num_batches=length_of(sampler),
             batch_samples=batch_samples,
-            start=seat * length // learner.terms.protocol.M % max(1, length),
-            leases=leases if leases is not None and leases.num_ahead else None,
+            start=start,
+            leases=leases,
             is_sliced=reading == "sliced",
         )
 

@@ -39,11 +39,13 @@ class SeededEpochs:
     def __init__(self, sampler: Any, seed: str) -> None:
         self._sampler, self._seed = sampler, seed
         self._epoch = -1
+        """The epoch that `_source` yields; -1 before the first."""
         self._source: Iterator[Any] = iter(())
         self._first = 0
         self._drawn: list[Any] = []
         """The batches from number `_first` on that have been taken from `_source`."""
         self._states = _states_for(seed)
+        """The sampler's states of the global generators, which are swapped in while it runs."""
         self._generators = _SeededGenerators(seed)
 
     def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
@@ -60,6 +62,7 @@ class SeededEpochs:
             number += 1
 
     def _begin(self, epoch: int) -> None:
+        """Restart the sampler at the beginning of this epoch."""
         seed = f"{self._seed}/{epoch}"
         self._epoch, self._first, self._drawn = epoch, 0, []
         self._states, self._generators = _states_for(seed), _SeededGenerators(seed)
@@ -73,6 +76,7 @@ class SeededEpochs:
             self._source = iter(self._sampler)
 
     def _draw_from(self, number: int) -> None:
+        """Skip ahead to batch `number`, and replace `_drawn` with the next chunk of batches."""
         num_skipped = number - self._first - len(self._drawn)
         with self._seeded():
             batches = islice(self._source, num_skipped, num_skipped + CHUNK_BATCHES)
@@ -82,6 +86,7 @@ class SeededEpochs:
 
     @contextmanager
     def _seeded(self) -> Iterator[None]:
+        """Run a block with the sampler's random numbers, and leave the script's untouched."""
         saved = _swap(self._states)
         try:
             with self._generators:

@@ -40,10 +40,17 @@ def data_of(loader: DataLoader[Any]) -> Data:
     num_batches = length_of(loader)
     batch_size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
     if is_stream(loader):
-        return Data(batch_size or 1, num_batches, order="stream")
+        return Data(batch_size=batch_size or 1, num_batches=num_batches, order="stream")
     num_samples, digest, is_stable = _fingerprint_in_worker(loader)
     batch_size = batch_size or math.ceil(num_samples / max(1, num_batches))
-    return Data(batch_size, num_batches, num_samples, "indexed", digest, is_stable)
+    return Data(
+        batch_size=batch_size,
+        num_batches=num_batches,
+        num_rows=num_samples,
+        order="indexed",
+        digest=digest,
+        is_stable=is_stable,
+    )
 
 
 def check_names(loader: object = None) -> None:
@@ -111,7 +118,8 @@ def fingerprint(dataset: Any) -> tuple[int, str, bool]:
     """
     num_samples = length_of(dataset)
     digest = _digest_of(dataset, num_samples) if num_samples else ""
-    return num_samples, digest, not digest or digest == _digest_of(dataset, num_samples)
+    is_stable = not digest or digest == _digest_of(dataset, num_samples)
+    return num_samples, digest, is_stable
 
 
 def _digest_of(dataset: Any, num_samples: int) -> str:

@@ -112,12 +112,10 @@ def install() -> None:
 
     def index_sampler(loader: DataLoader[Any]) -> Any:
         sampler = original.__get__(loader)
-        is_dealt = dealers and dealers[-1].knows(loader)
-        return (
-            WatchedSampler(loader, sampler)
-            if is_dealt or any(ask() for ask in _watchers)
-            else sampler
-        )
+        is_dealt = bool(dealers) and dealers[-1].knows(loader)
+        if is_dealt or any(is_wanted() for is_wanted in _watchers):
+            return WatchedSampler(loader, sampler)
+        return sampler
 
     setattr(DataLoader, HOOK, property(index_sampler))
 

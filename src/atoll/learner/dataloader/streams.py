@@ -3,9 +3,10 @@ samples.
 
 Atoll can't tell whether two sites have the same stream, so it never drops samples, and only
 reorders them. Each site has a *seat*: its number in the run, which it keeps after a restart. With M
-seats, a site reads through its stream M times, and takes every M-th sample each time, starting at a
-different offset. With three seats:
+seats, a site reads through its stream M times. In each of these *sweeps*, it takes every M-th
+sample, starting at a different offset. With three seats:
 
+              sweep 0     sweep 1     sweep 2
     seat 0    0 3 6 ...   1 4 7 ...   2 5 8 ...
     seat 1    1 4 7 ...   2 5 8 ...   0 3 6 ...
 
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -40,8 +41,11 @@ RESHUFFLED = (
 )
 MARGIN_STEPS = 4
 """A site's information from the syncer is at most this many steps old."""
+EPOCHS_PER_START = 1000
+"""A reshuffled stream gets this many epoch numbers for each start of its site, so that no two
+starts use the same shuffle."""
 NEVER = 2**62
-"""Fills the unused places in the list of added seats, which has to stay sorted."""
+"""Fills the unused entries in the list of added seats, which has to stay sorted."""
 _POSITION, _HAS_STEPPED, _NUM_SKIPPED, _ADDED_AT = range(4)
 """The indices of the fields in `StreamSeat.shared`. The list of added seats comes last."""
 log = logging.getLogger("atoll.learner")
@@ -57,15 +61,19 @@ class StreamSeat:
 
     def __init__(self, run: RunProgress, num_seats: int, start: int, margin: int) -> None:
         self._number, self._num_seats, self._margin = run.seat, num_seats, margin
-        self.start = self.skip = start
-        """The position at which the site starts, and how many samples it skips to get there."""
+        self.start = start
+        """The position at which the site starts."""
+        self.skip = start
+        """How many samples it skips to get there. Callers set this to 0 if the stream is already
+        there, or is reshuffled instead."""
         self._num_added = len(run.added_at)
         self.shared = torch.full((_ADDED_AT + MOST_ADDED,), NEVER, device="cpu")
         """The state that a loader's workers share: the position, whether the site has taken a step,
         the number of samples skipped, and the positions at which seats are added."""
-        self.shared[: _ADDED_AT + self._num_added] = torch.tensor(
-            [start, 0, 0, *run.added_at], device="cpu"
-        )
+        self.shared[_POSITION] = start
+        self.shared[_HAS_STEPPED] = self.shared[_NUM_SKIPPED] = 0
+        for index, position in enumerate(run.added_at):
+            self.shared[_ADDED_AT + index] = position
 
     @property
     def position(self) -> int:
@@ -80,46 +88,82 @@ class StreamSeat:
     def stepped(self, run: RunProgress) -> None:
         """Take note of seats that the run has added. Call this after each step."""
         self.shared[_HAS_STEPPED] = 1
+        earliest = run.stream_position + self._margin
         for position in run.added_at[self._num_added :]:
-            self.shared[_ADDED_AT + self._num_added] = max(
-                position, run.stream_position + self._margin
-            )
+            self.shared[_ADDED_AT + self._num_added] = max(position, earliest)
             self._num_added += 1
 
     def samples_of(self, stream: Iterable[Any]) -> Iterator[Any]:
-        """Yield one epoch of `stream` in this seat's order. If the loader has workers, each reads
-        its own part of the stream, and worker 0 records the position.
-        """
-        worker, shared = get_worker_info(), self.shared.numpy()
-        num_readers, is_first = (worker.num_workers, worker.id == 0) if worker else (1, True)
-        if shared[_HAS_STEPPED]:  # a later epoch: nothing is skipped
-            position, skip = int(shared[_POSITION]), 0
+        """Yield one epoch of `stream` in this seat's order: one sweep for each seat."""
+        shared = self.shared.numpy()  # much faster to index than a tensor
+        reader = _StreamReader(shared, self._num_seats)
+        if shared[_HAS_STEPPED]:  # a later epoch continues the count, and skips nothing
+            reader.position = int(shared[_POSITION])
+            num_to_skip = 0
         else:
-            position, skip = self.start, self.skip // num_readers
-        # A sweep is one read through the whole stream. `sweep` also counts the skipped ones.
-        sweep = num_sweeps = 0
+            reader.position = self.start
+            num_to_skip = self.skip // reader.num_workers
+        offset, num_sweeps = self._number, 0
         while num_sweeps < self._num_seats:
-            held, length = [], 0
-            for length, item in enumerate(stream, 1):
-                if length <= skip:
-                    shared[_NUM_SKIPPED] = length
-                    continue
-                num_seats = self._num_seats + bisect_right(shared[_ADDED_AT:], position)
-                position += num_readers
-                if is_first:
-                    shared[_POSITION] = position
-                if (length - 1 - sweep - self._number) % num_seats == 0:
-                    held.append(item)
-                # Yield only after reading one sample for each seat, so that a checkpoint of the
-                # stream's state is valid for every seat.
-                if length % num_seats == 0:
-                    yield from held
-                    held.clear()
-            yield from held
-            if 0 < length <= skip:  # the whole stream was skipped
-                sweep, skip = sweep + skip // length, skip % length
+            length = yield from reader.sweep(stream, offset, num_to_skip)
+            if 0 < length <= num_to_skip:
+                # The whole stream was skipped, so its length is now known. To skip 250 samples of
+                # 100, pass over two sweeps, and skip 50 samples of the next.
+                num_skipped_sweeps, num_to_skip = divmod(num_to_skip, length)
+                offset += num_skipped_sweeps
             else:
-                sweep, skip, num_sweeps = sweep + 1, 0, num_sweeps + 1
+                num_to_skip = 0
+                offset += 1
+                num_sweeps += 1
+
+
+class _StreamReader:
+    """Reads a stream in one loader worker, or in the main process if the loader has no workers.
+
+    Each worker reads its own shard of the stream. Worker 0 publishes the position for all of them
+    in `shared`, which is `StreamSeat.shared` as a NumPy array.
+    """
+
+    def __init__(self, shared: Any, num_initial_seats: int) -> None:
+        self._shared, self._num_initial_seats = shared, num_initial_seats
+        worker = get_worker_info()
+        self.num_workers = worker.num_workers if worker else 1
+        self._is_first_worker = worker is None or worker.id == 0
+        self.position = 0
+        """How many samples all workers have read, assuming that they read equally fast."""
+
+    def sweep(
+        self, stream: Iterable[Any], offset: int, num_to_skip: int
+    ) -> Generator[Any, None, int]:
+        """Read the stream once, and yield every M-th sample from index `offset` (modulo M), except
+        among the first `num_to_skip`. Returns the stream's length.
+        """
+        selected, num_read = [], 0
+        for index, sample in enumerate(stream):
+            num_read = index + 1
+            if index < num_to_skip:
+                self._shared[_NUM_SKIPPED] = num_read
+                continue
+            num_seats = self._num_seats_now()
+            self._advance()
+            if (index - offset) % num_seats == 0:
+                selected.append(sample)
+            # Yield only after reading one sample for each seat, so that a checkpoint of the
+            # stream's state is valid for every seat.
+            if num_read % num_seats == 0:
+                yield from selected
+                selected.clear()
+        yield from selected
+        return num_read
+
+    def _num_seats_now(self) -> int:
+        """M: the initial seats, plus those that were added up to the current position."""
+        return self._num_initial_seats + bisect_right(self._shared[_ADDED_AT:], self.position)
+
+    def _advance(self) -> None:
+        self.position += self.num_workers
+        if self._is_first_worker:
+            self._shared[_POSITION] = self.position
 
 
 def seat_of(
@@ -128,13 +172,19 @@ def seat_of(
     """Create the site's `StreamSeat`. One batch consumes `batch_samples` samples of the stream, and
     the loader prefetches `num_ahead` batches.
     """
-    run, terms = learner.run_progress, learner.terms
-    num_seats = 1 if terms.has_own_data else terms.protocol.M
-    # An earlier run, or one machine's checkpoint, may have read the first batches.
-    num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division
-    num_ahead += MARGIN_STEPS * assignment.accumulation
-    margin = num_ahead * batch_samples * (num_seats + len(run.added_at))
-    return StreamSeat(run, num_seats, run.stream_position or num_read * batch_samples, margin)
+    run = learner.run_progress
+    # A site with a stream of its own has nothing to divide.
+    num_seats = 1 if learner.terms.has_own_data else learner.terms.protocol.M
+    start = run.stream_position
+    if not start and run.in_steps:
+        # This seat has read nothing, but an earlier run or a checkpoint may have trained the first
+        # `run.skipped` steps. Those are steps of the config, before Atoll divided them.
+        batches_per_step = assignment.accumulation * assignment.division
+        start = run.skipped * batches_per_step * batch_samples
+    # For each sample that the site trains on, it reads one sample for every seat.
+    margin_batches = num_ahead + MARGIN_STEPS * assignment.accumulation
+    margin = margin_batches * batch_samples * (num_seats + len(run.added_at))
+    return StreamSeat(run, num_seats, start, margin)
 
 
 class SeatOrderedStream(IterableDataset[Any]):
@@ -143,6 +193,7 @@ class SeatOrderedStream(IterableDataset[Any]):
     """
 
     def __init__(self, stream: Any, seat: StreamSeat, first_epoch: int) -> None:
+        # Bypass `__setattr__`, which forwards to the stream.
         vars(self).update(_stream=stream, _seat=seat, _first_epoch=first_epoch)
         if first_epoch:
             self.set_epoch(0)
@@ -166,9 +217,11 @@ class SeatOrderedStream(IterableDataset[Any]):
         setattr(self._stream, name, value)  # a `worker_init_fn` may set the worker's range
 
 
-def divide_stream(loader: DataLoader[Any], seat: StreamSeat, life: int) -> None:
-    """Make a loader read its stream in this site's order. `life` is a number that changes with each
-    restart of the site, from which a new shuffle is derived if skipping would take too long.
+def divide_stream(loader: DataLoader[Any], seat: StreamSeat, incarnation: int) -> None:
+    """Make a loader read its stream in this site's order.
+
+    If skipping to the seat's position would take too long, the stream is reshuffled instead, by
+    giving it unused epoch numbers. `incarnation` selects them: it rises with each start of a site.
     """
     owner = inner_loader(loader)
     if type(owner.dataset).__name__ == "IterableDatasetShard":  # accelerate's sharding by rank
@@ -178,7 +231,8 @@ def divide_stream(loader: DataLoader[Any], seat: StreamSeat, life: int) -> None:
         stream = vars(stream)["_stream"]
     if seat.skip > MOST_SKIPPED and hasattr(stream, "set_epoch"):
         log.warning(RESHUFFLED, seat.skip)
-        seat.skip, first_epoch = 0, 1000 * life
+        seat.skip = 0
+        first_epoch = EPOCHS_PER_START * incarnation
     elif seat.skip:
         log.info("skipping %d samples of the stream, which the run has read", seat.skip)
     if loader.num_workers:

@@ -14,17 +14,19 @@ divides it. For example, for 1,000 steps of 32 samples on four sites:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job, RunRules, assign
+from atoll.core.messages import RunProgress
 from atoll.core.placeholders import divided, division_of
 from atoll.core.plans import Plan
 from atoll.core.received import Received
-from atoll.core.workload.dealing import Heard, LoaderState, Slicer
+from atoll.core.workload.dealing import LoaderState
+from atoll.core.workload.slicer import Slicer
 from atoll.simulator.training.site import SimulatedSite
 from atoll.simulator.training.task import Loop, Task
 from atoll.syncer.settings import SyncerSettings
@@ -55,8 +57,10 @@ class Script:
         """The number of samples in a site's first step."""
         return site.batch_size or self.task.batch_size
 
-    def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
-        """Called when a site's process starts. `heard()` returns the syncer's latest news."""
+    def start(
+        self, name: str, site: SimulatedSite, run_progress: Callable[[], RunProgress]
+    ) -> None:
+        """Called when a site's process starts. `run_progress()` returns its latest orders."""
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
         """The dataset indices for the site's next step."""
@@ -127,7 +131,9 @@ class SlicedScript(Script):
             Job(data, steps=self.own_steps, ends_itself=True, least_rows=self._min_samples)
         )
 
-    def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
+    def start(
+        self, name: str, site: SimulatedSite, run_progress: Callable[[], RunProgress]
+    ) -> None:
         loader = LoaderState(
             common=self._order,
             own=self._order,
@@ -135,7 +141,7 @@ class SlicedScript(Script):
             batch_samples=self.task.batch_size,
             start=0,
         )
-        self._slicers[name] = Slicer(self.plan(name, site).job, heard)
+        self._slicers[name] = Slicer(self.plan(name, site).job, run_progress)
         self._slices[name] = self._slicers[name].epoch(loader, 0)
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:

@@ -1,0 +1,194 @@
+"""Takes one site's slice of every batch, so that sites can divide a script that can't be shortened.
+
+This runs at each site, without torch. All sites draw the same batches in the same order
+(`dealing.py`). With batches of 32 samples, one site may keep the first 22 samples of each, and
+another site the last 10. The syncer decides that (`slices.py`), and sends each site a list of
+*stretches*, each of which says which slice the site has from some position on. A *position* counts
+samples in the shared order.
+
+Slices belong to a *seat*: a site's number in the run, which a replacement site inherits. A loop
+that began with the run draws batch n of the order as its own batch n. Other loops are *shifted*:
+
+    the loop's own batch    0    1    2    3
+    batch of the order      70   71   130  131    its seat had stopped at 70, and has no slice of
+    shift                   70   70   128  128    batches 72 to 129
+
+A shifted loop's epochs keep their length, so they no longer line up with those of the order.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, islice
+from typing import Any, NamedTuple
+
+from atoll.core.arithmetic import ceil_div
+from atoll.core.job import WHOLE, Job, Stretch
+from atoll.core.messages import RunProgress
+from atoll.core.received import Sliced
+from atoll.core.workload.dealing import LoaderState
+
+
+class _Drawn(NamedTuple):
+    """A slice that the loader has drawn."""
+
+    seat: int
+    position: int
+    """The end of its batch, in samples of the shared order."""
+    size: float
+    """Its fraction of the batch."""
+
+
+class Slicer:
+    """Walks through the shared order of batches, and takes this site's slice of each.
+
+    `run_progress` returns the syncer's latest message to this site.
+    """
+
+    def __init__(self, job: Job, run_progress: Callable[[], RunProgress]) -> None:
+        self._job, self._run_progress = job, run_progress
+        self.num_whole_steps = 0
+        """How many of the first steps get whole batches."""
+        self.num_prefetched = 0
+        """How many batches the loader draws ahead of the loop."""
+        self._batch_size = max(1, job.global_batch_size)
+        self._seat: int | None = None
+        """The seat whose slices are being drawn; None before the first slice."""
+        self._next = 0
+        """The next batch of the shared order, counted over all epochs."""
+        self._shift = 0
+        """How far `_next` is ahead of the loop's own count of batches."""
+        self._stretch = Stretch(0, self._batch_size, WHOLE)
+        """The stretch that the next batch belongs to."""
+        self._epochs = count()
+        self._drawn = deque[_Drawn]()
+        """The slice that the loop is training on, followed by the prefetched slices."""
+        self._num_steps = 0
+        self.has_sliced = False
+        """Whether the loop has ever been given less than a whole batch."""
+        self.progress: Sliced | None = None
+        """How far the loop had come at its last step. The site reports this to the syncer."""
+
+    def epoch(self, loader: LoaderState, first: int) -> Iterator[Any]:
+        """This site's slices for the rest of an epoch, of which `first` batches have been drawn."""
+        epoch = next(self._epochs)
+        own_order: Iterator[Any] | None = None
+        for number in count(first):
+            if self._run_progress().stretches:
+                batches = self._next_slice(loader, epoch, number)
+            else:  # the site has no slices, so it trains on whole batches in its own order
+                own_order = own_order or loader.own_epoch(number)
+                batches = list(islice(own_order, 1))
+                self._drawn.clear()
+            if not batches:
+                return
+            yield from batches
+
+    def stepped(self) -> None:
+        """Update `progress` after the loop has taken a step."""
+        self._num_steps += 1
+        run, before = self._run_progress(), self.progress or Sliced()
+        if not (run.stretches or self.progress):
+            return
+        # Before the first slice is drawn, the loop trains on batches from before it joined.
+        trained = self._drawn[0] if self._drawn else _Drawn(run.seat, run.position, run.part.size)
+        drawn = self._next * self._batch_size
+        whole_steps = before.whole_steps + trained.size
+        self.progress = Sliced(trained.seat, trained.position, drawn, whole_steps)
+
+    def _next_slice(self, loader: LoaderState, epoch: int, number: int) -> list[Any]:
+        """A list with the loop's batch `number` of `epoch`; an empty list at the epoch's end."""
+        run = self._run_progress()
+        epoch_length = loader.num_batches  # 0 if the sampler has no length
+        if run.seat != self._seat:
+            self._take_seat(run, number)
+        # A shifted loop ends its epoch by its own count, and not where the order's epoch ends.
+        while not (self._shift and 0 < epoch_length <= number):
+            self._skip_to_slice(run.stretches)
+            may_cross_epochs = bool(self._shift and epoch_length)
+            if may_cross_epochs:
+                epoch, index = divmod(self._next, epoch_length)
+            else:
+                index = number + self._shift
+            batches = list(loader.common.between(epoch, index, index + 1))
+            if batches:
+                self._next += 1
+                if (own := self._cut(batches[0], index)) is not None:
+                    return [own]
+            elif may_cross_epochs and index > 0:
+                self._next += (
+                    1  # the sampler has fewer batches than it said: go on to its next epoch
+                )
+            else:  # the epoch has ended
+                if not epoch_length:  # without a length, a shift only works within one epoch
+                    self._shift = 0
+                return []
+            self._shift += 1  # the order has moved on, but the loop has got nothing
+        return []
+
+    def _take_seat(self, run: RunProgress, number: int) -> None:
+        """Move to the position of the seat that the run has given this site, at the loop's batch
+        `number`.
+        """
+        is_first_seat = self._seat is None
+        own_count = number if is_first_seat else self._next - self._shift
+        if is_first_seat and not run.position:  # the loop begins with the run
+            self._next = number
+        else:
+            self._next = run.position // self._batch_size
+        self._seat = run.seat
+        self._shift = self._next - own_count
+
+    def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
+        """Skip to the next batch of which the seat has a slice.
+
+        If there is none, the loop keeps its last slice until the run stops it.
+        """
+        ends = [*(stretch.first_sample for stretch in stretches[1:]), math.inf]
+        for stretch, end in zip(stretches, ends, strict=True):
+            first = max(self._next, ceil_div(stretch.first_sample, self._batch_size))
+            has_slice = stretch.part.size > 0
+            if has_slice and first * self._batch_size < end:
+                self._shift += first - self._next
+                self._next, self._stretch = first, stretch
+                return
+
+    def _cut(self, batch: Any, index: int) -> Any:
+        """The seat's samples in batch `index` of an epoch; None if it has none. This also notes the
+        slice in `_drawn`.
+        """
+        part, min_samples = self._stretch.part, self._job.least_rows
+        if not isinstance(batch, list):  # only a list of indices can be cut
+            own, size = batch, part.size
+        elif self._stretch.period == self._batch_size:
+            own, size = part.of(batch, min_samples), part.size
+        else:
+            own = self._repeated_slice(batch, index)
+            if not own:
+                return None
+            if len(own) < min_samples:
+                own = batch[:min_samples]
+            size = len(own) / len(batch)
+        assert self._seat is not None
+        self._drawn.append(_Drawn(self._seat, self._next * self._batch_size, size))
+        if len(self._drawn) > 1 + self.num_prefetched:
+            self._drawn.popleft()
+        if self._num_steps < self.num_whole_steps:
+            return batch
+        self.has_sliced |= size < 1
+        return own
+
+    def _repeated_slice(self, batch: list[Any], index: int) -> list[Any]:
+        """The seat's samples if another site has smaller batches, so that the slice repeats.
+
+        With a period of 4 and the first half as the slice, a batch of 8 gives samples 0, 1, 4, 5.
+        """
+        period = self._stretch.period
+        offsets = self._stretch.part.of(range(period), 0)
+        first = index * self._batch_size
+        stride = max(1, self._job.replicas)  # a site's processes take turns with the samples
+        return [
+            sample for n, sample in enumerate(batch) if (first + n * stride) % period in offsets
+        ]
