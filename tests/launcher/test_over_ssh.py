@@ -125,7 +125,7 @@ def test_tunnel_goes_through_the_sites_proxy(boxes: Path, monkeypatch: pytest.Mo
     with socket.create_server(("127.0.0.1", 0)) as syncer, http_proxy() as proxy:
         ports = (free_port(), syncer.getsockname()[1])
         monkeypatch.setenv("https_proxy", proxy.url)
-        with Forward(tunnel_commands(tunnel, ports, boxes)):
+        with Forward(tunnel_commands(tunnel, *ports, boxes)):
             until(lambda: is_open(ports[0]), "the tunnel")
             syncer.accept()[0].close()
     assert proxy.targets == [f"a.invalid:{port}"]
@@ -143,7 +143,7 @@ def test_tunnel_knows_a_host_key_that_is_not_in_etc_ssh(boxes: Path, known_hosts
         route = a.route_to_syncer(ports[1], b)
         assert isinstance(route, SshTunnel)
         tunnel = replace(route, key=(boxes / "key").read_text())
-        with Forward(tunnel_commands(tunnel, ports, boxes)):
+        with Forward(tunnel_commands(tunnel, *ports, boxes)):
             until(lambda: is_open(ports[0]), "the tunnel")
 
 

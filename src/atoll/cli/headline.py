@@ -7,7 +7,8 @@
 
 The syncer (the run's coordinator) computes the numbers and judges the run's health. This module
 only formats them. Work is *merged* once the syncer has added it to the shared model, and the
-*budget* is the run's length in steps or tokens.
+*budget* is the run's length in steps or tokens. `status["length"]` says how well the budget is
+known: "known", "estimated" or "unknown". `common/observe/status.py` describes the other keys.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from pathlib import Path
 from rich.text import Text
 
 from atoll.cli.quantities import megabytes, short_count, short_duration
-from atoll.common.observe.account import account_in
+from atoll.common.observe.account import Account, account_in
 from atoll.common.observe.status import Status, is_at_rest, outcome_in
 from atoll.common.store.places import address_of, is_bucket
 from atoll.core.wording import enumerated
@@ -47,18 +48,19 @@ def headline(status: Status) -> str:
 def headline_parts(status: Status) -> tuple[str, str]:
     """The two parts of the headline: the run's state, and its explanation, which may be empty."""
     health = status["health"]
-    text = str(health["state"])
-    if is_at_rest(status):
-        return text, _final_totals(status)
-    if text == "unknown":
+    state = health["state"]
+    if is_at_rest(status):  # the run has ended or is suspended
+        return state, _final_totals(status)
+    if state == "unknown":  # the syncer doesn't answer, so the status is an old one
         return f"unknown, last at {health['progress']:.0%}", health["why"]
-    if health["state"] in ("degraded", "stopped") and health["for_s"] >= 1:
+    text = state
+    if state in ("degraded", "stopped") and health["for_s"] >= 1:
         text += f" for {short_duration(health['for_s'])}"
-    if health["state"] != "starting" and status.get("length") != "unknown":
+    if state != "starting" and status.get("length") != "unknown":
         text += f", {health['progress']:.0%}"
     if health["left_s"] is not None:
         text += f", {short_duration(health['left_s'])} left"
-    if health["state"] == "stopped" and health["last_merge_s"] is not None:
+    if state == "stopped" and health["last_merge_s"] is not None:
         text += f", last merge {short_duration(health['last_merge_s'])} ago"
     return text, health["why"]
 
@@ -68,24 +70,35 @@ def _final_totals(status: Status) -> str:
 
     Unless the run completed normally, the reason why it ended is appended.
     """
-    merged, budget, unit = status["merged"], status["budget"], "tokens"
-    if status.get("budget_steps") or status.get("merged_steps"):
-        merged, budget, unit = status["merged_steps"], status["budget_steps"], "steps"
-    length, share = status.get("length", "known"), status["health"]["progress"]
-    shows_budget = merged < budget and length != "unknown"
-    about = "about " if length == "estimated" else ""
-    text = short_count(merged) + (f" of {about}{short_count(budget)}" if shows_budget else "")
-    text += f" {unit} merged"
-    if length == "unknown":
-        text += " (the length is unknown)"
-    elif shows_budget:
-        text += f" ({about}{math.floor(round(100 * share, 1))}%)"
+    text = _merged_work(status)
     if took_s := account_in(status).took_s:
         text += f" in {short_duration(took_s)}"
     if status.get("cost"):
         text += f", cost {status['cost']:.2f}"
-    ended_normally = outcome_in(status) == "complete" and length == "known" and share >= ENOUGH
+    ended_normally = (
+        outcome_in(status) == "complete"
+        and status.get("length", "known") == "known"
+        and status["health"]["progress"] >= ENOUGH  # nearly all of the budget is merged
+    )
     return text if ended_normally else f"{text}: {status['health']['why']}"
+
+
+def _merged_work(status: Status) -> str:
+    """How much was merged: "500 steps merged", or "300 of 500 steps merged (60%)" if not all."""
+    if status.get("budget_steps") or status.get("merged_steps"):
+        merged, budget, unit = status["merged_steps"], status["budget_steps"], "steps"
+    else:
+        merged, budget, unit = status["merged"], status["budget"], "tokens"
+    length = status.get("length", "known")
+    if length == "unknown":
+        return f"{short_count(merged)} {unit} merged (the length is unknown)"
+    if merged >= budget:
+        return f"{short_count(merged)} {unit} merged"
+    about = "about " if length == "estimated" else ""
+    # Round down, so that 99.6% isn't shown as 100%. The inner rounding removes float errors.
+    percent = math.floor(round(100 * status["health"]["progress"], 1))
+    amount = f"{short_count(merged)} of {about}{short_count(budget)}"
+    return f"{amount} {unit} merged ({about}{percent}%)"
 
 
 def summary_lines(status: Status, best_checkpoint: str = "") -> list[str]:
@@ -93,23 +106,35 @@ def summary_lines(status: Status, best_checkpoint: str = "") -> list[str]:
 
     `best_checkpoint` says where the trainer's best checkpoint is, if it keeps one.
     """
-    account, lines = account_in(status), []
-    names = sorted(account.sites, key=account.share_of, reverse=True)[:MAX_SITES]
-    for name in names if account.work else ():
-        line = f"{name:<{max(map(len, names))}}  {account.share_of(name):4.0%} of the training"
-        cost = account.sites[name].cost
-        lines.append(f"{line}, cost {cost:.2f}" if cost else line)
-    other_cost = account.cost - sum(site.cost for site in account.sites.values())
-    if 0.01 <= other_cost < account.cost:
-        lines.append(f"traffic, other machines and times without a syncer cost {other_cost:.2f}")
+    account = account_in(status)
+    lines = _site_and_cost_lines(account)
+    # A run that was resumed from a copy of its model has lost its earlier counts.
     if status.get("trained") and not status.get("has_earlier_run"):
         lines.append(_kept_work(status))
+    # A comparison with one machine only makes sense if the sites have split one machine's job.
     if outcome_in(status) == "complete" and status.get("is_work_divided"):
         lines.append(account.comparison(short_duration))
     lines += data_lines(status)
     if best_checkpoint:
         lines.append(f"the best checkpoint is {best_checkpoint}")
     return [f"  {printable(line)}" for line in lines if line]
+
+
+def _site_and_cost_lines(account: Account) -> list[str]:
+    """Each site's share of the training and its cost, largest share first, then all other costs."""
+    lines = []
+    if account.work:
+        names = sorted(account.sites, key=account.share_of, reverse=True)[:MAX_SITES]
+        width = max(map(len, names), default=0)
+        for name in names:
+            line = f"{name:<{width}}  {account.share_of(name):4.0%} of the training"
+            cost = account.sites[name].cost
+            lines.append(f"{line}, cost {cost:.2f}" if cost else line)
+    other_cost = account.cost - sum(site.cost for site in account.sites.values())
+    # Leave it out if it is below a cent, or if it is the whole cost, which the headline shows.
+    if 0.01 <= other_cost < account.cost:
+        lines.append(f"traffic, other machines and times without a syncer cost {other_cost:.2f}")
+    return lines
 
 
 def _kept_work(status: Status) -> str:
@@ -138,18 +163,20 @@ def data_lines(status: Status) -> list[str]:
 
 def _dataset_lines(status: Status) -> list[str]:
     """For each dataset, how many of its steps are in the model. Empty with only one dataset."""
-    seen = status.get("seen", {})
-    all_steps = sum(site["counted"] for site in seen.values())
+    # For each site: its dataset's ID ("data"), its steps in the model ("counted"), and how many
+    # epochs those steps make ("passes").
+    work_by_site = status.get("seen", {})
+    all_steps = sum(site["counted"] for site in work_by_site.values())
     sites_by_dataset: dict[str, list[str]] = {}
-    for name, site in seen.items():
+    for name, site in work_by_site.items():
         sites_by_dataset.setdefault(site.get("data", name), []).append(name)
     if not all_steps or len(sites_by_dataset) < 2:
         return []
     lines = []
     for names in list(sites_by_dataset.values())[:MAX_SITES]:
-        steps = sum(seen[name]["counted"] for name in names)
+        steps = sum(work_by_site[name]["counted"] for name in names)
         line = f"the model has seen {steps:,.0f} steps of the data of {enumerated(names)}"
-        epochs = sum(seen[name]["passes"] for name in names)
+        epochs = sum(work_by_site[name]["passes"] for name in names)
         if epochs:
             line += f" (equivalent to {epochs:.1f} epochs)"
         if status["by_shares"]:  # the run gives each dataset a fixed share of the training
@@ -163,13 +190,16 @@ def metric_lines(status: Status) -> list[str]:
 
     Empty before the run has a model, and once it has ended or is suspended.
     """
-    if "tally" not in status or is_at_rest(status):
+    has_model = "tally" in status  # the run's counters appear when the first site joins
+    if not has_model or is_at_rest(status):
         return []
-    counts, merges = status["counts"], status["tally"]["merges"]
+    merges = status["tally"]["merges"]
+    # "registered" counts the sites that have joined, and "expected" also those that are missing.
     expected = max(status["registered"], status.get("expected", 0))
     busy = f", {status['busy']} not training" if status.get("busy") else ""
     sites_line = f"{status['live']} of {expected} sites live{busy}, {merges} merges"
-    up, down = megabytes(counts["bytes_in"]), megabytes(counts["bytes_out"])
+    traffic = status["counts"]  # as the syncer sees it, so the sites' uploads come in
+    up, down = megabytes(traffic["bytes_in"]), megabytes(traffic["bytes_out"])
     work_line = f"{_work(status)}; {up} up, {down} down"
     if status.get("cost"):
         work_line += f", cost {status['cost']:.2f}"

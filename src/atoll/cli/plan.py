@@ -5,7 +5,10 @@ The user describes the sites with options, or in a TOML file. `simulator/predict
 
 Each site trains for H steps per *round*. In a round, the *syncer* (the run's coordinator) merges
 all the sites' updates once. Slow links need longer rounds. *Goodput* is the share of the sites'
-time that goes into steps that are merged.
+time that goes into steps that are merged. A run's first rounds are shorter than H steps, so they
+need more bandwidth: that is what "at first" means in the table.
+
+Each `_..._row` function below words one subject, as rows of a label, a value and a note.
 """
 
 from __future__ import annotations
@@ -96,12 +99,11 @@ def plan(
         description = file_of_run(str(description), None) or description
         predicted = predict(read_setup(description))
     else:
-        for option, value in (("--params 12B", params), ("--step-s 3", step_s)):
-            if not value:
-                raise SettingsError(
-                    f"{option.split()[0]} is missing: pass it (for example, {option}), or pass a "
-                    "TOML file with [[site]] tables (see examples/plan)"
-                )
+        if not params:
+            raise _missing_option_error("--params", example="12B")
+        if not step_s:
+            raise _missing_option_error("--step-s", example="3")
+        # Build the tables that a TOML file would have, with identical sites.
         site = {
             "step_s": step_s,
             "gpus": gpus,
@@ -133,8 +135,15 @@ def plan(
         print_json(_json_document(predicted))
     else:
         _show(predicted)
-    if predicted.trouble:
+    if predicted.trouble:  # the reason why this run wouldn't work
         raise typer.Exit(1)
+
+
+def _missing_option_error(option: str, example: str) -> SettingsError:
+    return SettingsError(
+        f"{option} is missing: pass it (for example, {option} {example}), or pass a "
+        "TOML file with [[site]] tables (see examples/plan)"
+    )
 
 
 def _refuse_options(description: Path, context: typer.Context) -> None:
@@ -174,6 +183,7 @@ JSON_FIELDS = (
 
 def _json_document(predicted: Prediction) -> dict[str, Any]:
     """What `--json` prints."""
+    slow_links = predicted.interval.too_slow
     return {
         "command": "plan",
         "sync_interval": predicted.H,
@@ -183,7 +193,7 @@ def _json_document(predicted: Prediction) -> dict[str, Any]:
         "downlink": predicted.downlink,
         "rounds": predicted.extent.rounds,
         "outlook": [outlook(predicted.extent)] if is_short(predicted.extent) else [],
-        "too_slow": {name: needs for name, (_, needs) in predicted.interval.too_slow.items()},
+        "too_slow": {name: needed_mbit_s for name, (_, needed_mbit_s) in slow_links.items()},
         **{name: getattr(predicted, name) for name in JSON_FIELDS},
     }
 
@@ -222,8 +232,9 @@ def _show(predicted: Prediction) -> None:
 
 def _batch_row(predicted: Prediction) -> Row:
     """How the batch is divided among the sites, and what the run would cost undivided."""
-    label, undivided = "a site's batch", predicted.undivided
-    if undivided is None:
+    label = "a site's batch"
+    undivided = predicted.undivided  # the same run, if each site took the config's whole batch
+    if undivided is None:  # the batch isn't divided
         note = "if it has an accumulation, pass that: the sites divide it"
         return Row(label, "the config's", note)
 
@@ -239,29 +250,42 @@ def _batch_row(predicted: Prediction) -> Row:
 
 def _explain_round_length(predicted: Prediction) -> str:
     """How long a round takes and, if that is longer than usual, which bottleneck is the cause."""
-    interval, duration = predicted.interval, short_duration(predicted.round_s)
-    has_no_bottleneck = interval.steps < predicted.H and interval.coding == USUAL
-    if has_no_bottleneck:
+    interval = predicted.interval
+    duration = short_duration(predicted.round_s)
+    # If links are slow, the run lengthens its rounds, or sends fewer bits per value, or both.
+    needed_steps = interval.steps
+    uses_fewer_bits = interval.coding != USUAL
+    if needed_steps < predicted.H and not uses_fewer_bits:
         first = f"; {predicted.first_H} steps at first" if predicted.first_H < predicted.H else ""
         return f"{duration}, which is the usual{first}"
+    return f"{duration}{WITH_BITS[interval.coding]}, because {_explain_bottleneck(predicted)}"
+
+
+def _explain_bottleneck(predicted: Prediction) -> str:
+    """What keeps the rounds from being shorter, worded to follow "because"."""
+    interval = predicted.interval
+    is_limited_by_link = interval.link is not None
+    if is_limited_by_link and predicted.is_syncers_link_full:
+        return "of the syncer's link"
     # If all sites are equally slow, a real run can't tell whether their links or the syncer's link
     # are the cause. Here we know all speeds, so we leave out that guess (`alike_mbit_s`).
     why = bottleneck(replace(interval, alike_mbit_s=()))
-    if interval.link and predicted.is_syncers_link_full:
-        why = "of the syncer's link"
-    is_merging_too_slow = interval.link is None and not interval.is_awaiting
-    if is_merging_too_slow:
-        cores, usual = predicted.setup.syncer.cores, usual_H(len(predicted.setup.sites))
-        why += f": it has {cores} cores, and {usual} steps need {cores * predicted.H // usual}"
-    return f"{duration}{WITH_BITS[interval.coding]}, because {why}"
+    if is_limited_by_link or interval.is_awaiting:  # the latter: a site's link isn't measured yet
+        return why
+    # The syncer merges too slowly. Rounds that are half as long would need twice the cores.
+    cores = predicted.setup.syncer.cores
+    usual_steps = usual_H(len(predicted.setup.sites))
+    needed_cores = cores * predicted.H // usual_steps
+    return f"{why}: it has {cores} cores, and {usual_steps} steps need {needed_cores}"
 
 
 def _quality_rows(predicted: Prediction) -> list[Row]:
     """What to expect of the model's quality. Empty for one site, which trains like one machine."""
-    extent = predicted.extent
+    extent = predicted.extent  # the run's numbers of sites, steps and rounds
     if extent.num_sites == 1:
         return []
     enough = f"with {extent.steps:,} steps at each site, which was enough for our small models"
+    # A run is "short" if it has fewer steps or rounds than all our experiments that trained well.
     note = outlook(extent) if is_short(extent) else enough
     rows = [Row("the model", f"{extent.rounds:,} merges", note)]
     if extent.is_new_model:
@@ -271,14 +295,17 @@ def _quality_rows(predicted: Prediction) -> list[Row]:
 
 def _other_rounds_row(predicted: Prediction) -> Row:
     """The trade-off for other round lengths: the bandwidth they need, and the loss we measured."""
+    # ROUND_TRIALS maps the round lengths of our experiments to the extra loss, in percent.
     speeds = [replace(predicted, H=H).up_bytes_s / MEGABIT_BYTES for H in ROUND_TRIALS]
-    steps, losses = " / ".join(map(str, ROUND_TRIALS)), " / ".join(map(str, ROUND_TRIALS.values()))
+    steps = " / ".join(map(str, ROUND_TRIALS))
+    losses = " / ".join(map(str, ROUND_TRIALS.values()))
     needs = ", ".join(map(shown_speed, speeds))
     found = f"left our small model {losses}% above one machine's loss at eight sites"
     return Row("other rounds", f"{steps} steps", f"need {needs}, and {found} (docs/results.md)")
 
 
 def _time_and_cost_rows(predicted: Prediction) -> list[Row]:
+    """The run's duration, its cost by category, and its goodput."""
     setup = predicted.setup
     length = _describe_length(predicted)
     if not any(site.load_s or site.pauses for site in setup.sites):
@@ -306,13 +333,15 @@ def _describe_length(predicted: Prediction) -> str:
 
 
 def _traffic_rows(predicted: Prediction) -> list[Row]:
-    fullest = max(predicted.setup.sites, key=predicted.fullness)
-    usual, at_first = predicted.fullness(fullest), predicted.at_first.fullness(fullest)
+    """The bandwidth that the run uses, and what share that is of the busiest site's link."""
+    busiest = max(predicted.setup.sites, key=predicted.fullness)  # by its link's utilization
+    usual = predicted.fullness(busiest)
+    at_first = predicted.at_first.fullness(busiest)
     return [
         Row(
             "traffic per site",
             _speeds(predicted.up_bytes_s, predicted.down_bytes_s),
-            f"up / down; uses {usual:.0%} of {fullest.name}'s link, and {at_first:.0%} at first",
+            f"up / down; uses {usual:.0%} of {busiest.name}'s link, and {at_first:.0%} at first",
         ),
         Row("syncer traffic", _speeds(*predicted.syncer_bytes_s), "up / down, for all sites"),
     ]
@@ -343,9 +372,11 @@ def _syncer_rows(predicted: Prediction) -> list[Row]:
 
 def _site_rows(predicted: Prediction) -> list[Row]:
     """The memory, disk and cores that Atoll needs at a site, on top of the training."""
-    needs, num_gpus = predicted.learner_bytes, predicted.smallest_site.num_processes
+    needs = predicted.learner_bytes  # at the site with the fewest GPUs, by kind of memory
+    num_gpus = predicted.smallest_site.num_processes
     processes = f"over its {num_gpus} processes, " if num_gpus > 1 else ""
     host = f"{processes}on top of training; {_size(needs['pinned'])} pinned"
+    # A site only keeps that copy if it takes at most DISK_SHARE of the free space.
     disk = f"for a copy of the model, if {_size(needs['disk'] / DISK_SHARE)} are free"
     cores = f"at first; each process encodes and decodes for {predicted.learner_s:.1f} s per round"
     return [

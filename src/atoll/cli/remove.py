@@ -16,7 +16,7 @@ import typer
 from atoll.cli.output import AsJson, OperatedRun, print_json
 from atoll.cli.summary import json_summary
 from atoll.cli.watch import status_line
-from atoll.common.protocol.invite import read_invite
+from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.watcher import UnreachableError, ask_to_retire, ask_to_revoke, history_of
 from atoll.core.settings import SettingsError
 from atoll.deleting import delete_file
@@ -69,32 +69,65 @@ def _retire(run: Path, sites: list[str], as_json: bool) -> None:
 
 def _revoke(run: Path, names: list[str], as_json: bool) -> None:
     """Revoke all invites for these names or patterns, and delete their files in the run folder."""
-    invite, folder = invite_at(run), RunFolder(run)
-    has_secret = folder.secret.exists()  # False if `run` is only an operator's invite
+    operator_invite = invite_at(run)
     for name in names:
-        is_started_by_up = folder.own_invite(name).exists()
-        file = folder.own_invite(name) if is_started_by_up else folder.invite_made_for(name)
-        issued_ms = read_invite(file).pass_.issued_ms if has_secret and file.exists() else 0
-        try:
-            ask_to_revoke(invite, name, issued_ms)
-        except UnreachableError:
-            # The run's owner can write to the run's log instead, which the next syncer reads.
-            if not (has_secret and revoke_in_log(folder.blobs(), name, issued_ms)):
-                raise
-        note = ""
-        if is_started_by_up:
-            folder.revoked(name).touch()
-            delete_file(file)
-            note = f". `atoll up` now leaves it out, unless you add --reinvite {name}"
-        elif has_secret and file != folder.invite and file.exists():
-            delete_file(file)  # so that `atoll invite` can write a new one
-            note = f"; deleted {file}. Other invites aren't affected"
-        elif "*" not in name and not file.exists():
-            note = _note_on_rejoining(run, name)
+        _revoke_name(run, operator_invite, name)
+        note = _clean_up_invite(run, name)
         if not as_json:
             print(f"{name} is removed from the run, and its invites no longer work{note}")
     if as_json:
         print_json({"revoked": names})
+
+
+def _is_owner(folder: RunFolder) -> bool:
+    """Whether the user has passed the run's own folder, and not only an operator's invite file."""
+    return folder.secret.exists()
+
+
+def _is_started_by_up(folder: RunFolder, name: str) -> bool:
+    """Whether `atoll up` has made this site's invite, rather than `atoll invite`."""
+    return folder.own_invite(name).exists()
+
+
+def _invite_file_of(folder: RunFolder, name: str) -> Path:
+    """Where the run's folder keeps the invite for this name. The file may not exist."""
+    if _is_started_by_up(folder, name):
+        return folder.own_invite(name)
+    return folder.invite_made_for(name)
+
+
+def _revoke_name(run: Path, operator_invite: Invite, name: str) -> None:
+    """Make the run refuse the invites for `name`. `operator_invite` authorizes the request."""
+    folder = RunFolder(run)
+    file = _invite_file_of(folder, name)
+    # The syncer revokes what was issued until now by its own clock. If the issuer's clock was
+    # ahead, that would miss the invite, so send its time of issue too. 0 means unknown.
+    issued_ms = read_invite(file).pass_.issued_ms if _is_owner(folder) and file.exists() else 0
+    try:
+        ask_to_revoke(operator_invite, name, issued_ms)
+    except UnreachableError:
+        # The run's owner can write to the run's log instead, which the next syncer reads.
+        is_written = _is_owner(folder) and revoke_in_log(folder.blobs(), name, issued_ms)
+        if not is_written:
+            raise
+
+
+def _clean_up_invite(run: Path, name: str) -> str:
+    """Delete the file of a revoked invite. Returns a note to append to the message, or ""."""
+    folder = RunFolder(run)
+    file = _invite_file_of(folder, name)
+    if _is_started_by_up(folder, name):
+        folder.revoked(name).touch()  # or else the next `atoll up` would invite the site again
+        delete_file(file)
+        return f". `atoll up` now leaves it out, unless you add --reinvite {name}"
+    # For a site called "run", `file` is run.invite, the run's general invite, which has to stay.
+    if _is_owner(folder) and file != folder.invite and file.exists():
+        delete_file(file)  # so that `atoll invite` can write a new one
+        return f"; deleted {file}. Other invites aren't affected"
+    is_pattern = "*" in name
+    if not is_pattern and not file.exists():  # the site may have joined with the general invite
+        return _note_on_rejoining(run, name)
+    return ""
 
 
 def _note_on_rejoining(run: Path, name: str) -> str:

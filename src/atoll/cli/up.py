@@ -22,6 +22,7 @@ import webbrowser
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType
@@ -52,7 +53,7 @@ from atoll.launcher.core import EXIT_CODES
 from atoll.launcher.down import ExportOptions
 from atoll.launcher.earlier_model import NOTE, last_fetched, record_new_start
 from atoll.launcher.engines import kind_of
-from atoll.launcher.experiment import experiment_of, saved_experiment
+from atoll.launcher.experiment import Experiment, experiment_of, saved_experiment
 from atoll.launcher.found_run import found_run
 from atoll.launcher.health import REPEAT, best_checkpoint
 from atoll.launcher.outputs import numbered_paths
@@ -65,6 +66,17 @@ from atoll.launcher.up import Launch
 
 MAX_CHANGES_SHOWN = 5
 """If the experiment has changed, the question to the user lists at most this many changes."""
+
+
+class EarlierRunChoice(Enum):
+    """What the user wants to do with an earlier run that has the same name."""
+
+    UNSTATED = auto()
+    """Neither option was passed. An unchanged run is resumed, and a missing one is created."""
+    CONTINUE = auto()
+    """--continue: keep training its model, even with a changed experiment or after `atoll down`."""
+    NEW = auto()
+    """--new: take it down, and start over."""
 
 
 @dataclass(frozen=True)
@@ -182,8 +194,7 @@ def up(
     Exit codes: 0 the run is complete, or --detach has started it; 3 it is suspended, and repeating
     the command continues it; 4 it has ended, but is incomplete; 1 and 2 errors.
     """
-    if continues and is_new:
-        raise SettingsError("pass either --continue or --new")
+    option = _choice_in_options(continues=continues, is_new=is_new)
     run_options = {"data": data, "allow_duplicate_work": allow_duplicate_work}
     launch_options: dict[str, Any] = {
         "setup": setup,
@@ -192,7 +203,7 @@ def up(
         "at": at,
         "wait_for_optimizer": wait_for_optimizer,
     }
-    if sites and words:
+    if sites and words:  # `words` is the training command
         name = name or _default_name()
         tables = {
             "run": {"run": name, "budget_steps": steps} | _without_unset(run_options),
@@ -201,14 +212,14 @@ def up(
         }
         folder = RunFolder(directory) if directory else folder_named(name)
         text = _run_file_text(tables, sites, gpus, name, folder)
-        source = RunSource(sites_in(tomllib.loads(text)), text, None, folder)
+        source = RunSource(file=sites_in(tomllib.loads(text)), text=text, path=None, folder=folder)
     elif sites or not words or len(words) > 1:
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
         )
     elif any([name, steps, corrections, gpus, *run_options.values(), *launch_options.values()]):
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
-    else:
+    else:  # the only word names a run file, or an existing run
         source = _read_run_file(words[0], directory, continues)
 
     if only_print:
@@ -217,7 +228,7 @@ def up(
             print(f"# ======== the run file\n{source.text}")
         print(rendered)
         return
-    request = _continue_or_start(source, continues, is_new, as_json)
+    request = _continue_or_start(source, option, as_json)
     _launch(replace(request, detaches=detach, reinvited=reinvited or ()), as_json, opens)
 
 
@@ -288,54 +299,71 @@ def _folder_of(path: Path) -> RunFolder | None:
 # ---------------------------------------------------------------- 2. continue, or start over
 
 
-def _continue_or_start(
-    source: RunSource, continues: bool, is_new: bool, as_json: bool
-) -> LaunchRequest:
-    """Decide what happens to an earlier run with this name, and return what to launch.
+def _choice_in_options(*, continues: bool, is_new: bool) -> EarlierRunChoice:
+    """The choice that the options --continue and --new express."""
+    if continues and is_new:
+        raise SettingsError("pass either --continue or --new")
+    if continues:
+        return EarlierRunChoice.CONTINUE
+    return EarlierRunChoice.NEW if is_new else EarlierRunChoice.UNSTATED
 
-    `continues` and `is_new` are the options --continue and --new. If the experiment has changed
-    and neither was passed, the user is asked. To start over, the earlier run is taken down here.
+
+def _continue_or_start(source: RunSource, option: EarlierRunChoice, as_json: bool) -> LaunchRequest:
+    """Deal with an earlier run that has this name, and return what to launch.
+
+    `option` is what the command line says. To start over, the earlier run is taken down here.
     """
     file, folder = source.file, source.folder
-    # These two depend on the options themselves, not on the user's answer below.
-    repeat, may_lose_log = REPEAT, continues
-    if continues or is_new:
-        repeat += f" (without {'--new' if is_new else '--continue'})"
-
-    experiment, earlier = experiment_of(file, source.path, folder), saved_experiment(folder)
-    if earlier is not None and not (continues or is_new):
-        changes = experiment.changes_since(earlier)
-        if changes:
-            continues = _ask_whether_to_continue(file.name, changes)
-            is_new = not continues
-        else:  # files that have appeared since are no reason to restart the sites
-            experiment = msgspec.structs.replace(experiment, files=earlier.files)
-    if is_new and folder.invite.exists():
+    choice, experiment = _choose(source, option)
+    if choice is EarlierRunChoice.NEW and folder.invite.exists():
         _take_down_earlier(file, folder, as_json)
 
-    # `atoll down` deletes the run's folder. To continue after that, a new run starts from the
-    # model that `atoll down` has fetched.
-    run_exists = bool(folder.run_ids)
-    earlier_model = None
-    if not run_exists:
-        if continues:
-            earlier_model = _fetched_model(file.name)
-        else:
-            record_new_start(file.name)
-    return LaunchRequest(
+    request = LaunchRequest(
         file,
         folder,
         source.text,
         experiment=experiment,
-        continues=continues and run_exists,
-        earlier_model=earlier_model,
-        may_lose_log=may_lose_log,
-        repeat=repeat,
+        # Only the option agrees in advance to give up a lost syncer's state (`_confirm_rescue`).
+        # An answer to the question about a changed experiment doesn't.
+        may_lose_log=option is EarlierRunChoice.CONTINUE,
+        repeat=_how_to_repeat(option),
     )
+    run_exists = bool(folder.run_ids)
+    if run_exists:
+        return replace(request, continues=choice is EarlierRunChoice.CONTINUE)
+    if choice is EarlierRunChoice.CONTINUE:
+        # `atoll down` has deleted the run, so a new run starts from the model that it fetched.
+        return replace(request, earlier_model=_fetched_model(file.name))
+    record_new_start(file.name)  # so that a later --continue doesn't pick up an older run's model
+    return request
 
 
-def _ask_whether_to_continue(name: str, changes: list[str]) -> bool:
-    """Ask whether to continue the run (True) or start over. Without a terminal, this raises."""
+def _choose(source: RunSource, option: EarlierRunChoice) -> tuple[EarlierRunChoice, Experiment]:
+    """The user's choice, and the experiment to launch.
+
+    The choice is `option`, unless the experiment has changed and the command line doesn't say what
+    to do about that. Then the user is asked.
+    """
+    experiment = experiment_of(source.file, source.path, source.folder)
+    earlier = saved_experiment(source.folder)
+    if earlier is None or option is not EarlierRunChoice.UNSTATED:
+        return option, experiment
+    if changes := experiment.changes_since(earlier):
+        return _ask_whether_to_continue(source.file.name, changes), experiment
+    # Files may have been added to the working folder, which doesn't count as a change. Keep the
+    # earlier list of files, because a different list would restart the sites.
+    return option, msgspec.structs.replace(experiment, files=earlier.files)
+
+
+def _how_to_repeat(option: EarlierRunChoice) -> str:
+    """The phrase with which messages tell the user how to get back to this run as it is."""
+    if option is EarlierRunChoice.UNSTATED:
+        return REPEAT
+    return f"{REPEAT} (without {'--new' if option is EarlierRunChoice.NEW else '--continue'})"
+
+
+def _ask_whether_to_continue(name: str, changes: list[str]) -> EarlierRunChoice:
+    """Ask whether to continue the run or to start over. Without a terminal, this raises."""
     listed = "; ".join(changes[:MAX_CHANGES_SHOWN])
     text = f"run {name!r} was started with another experiment: {listed}"
     if len(changes) > MAX_CHANGES_SHOWN:
@@ -350,7 +378,7 @@ def _ask_whether_to_continue(name: str, changes: list[str]) -> bool:
     answer = ""
     while answer not in ("c", "n"):
         answer = typer.prompt(question, err=True).lower()[:1]
-    return answer == "c"
+    return EarlierRunChoice.CONTINUE if answer == "c" else EarlierRunChoice.NEW
 
 
 def _can_ask() -> bool:
@@ -362,12 +390,13 @@ def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> Non
     other = invite_at(folder.invite).run
     if other != file.name:
         raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
-    # An unreachable place that the new run doesn't use must not block the new run.
+    # The earlier run may have used a machine that is gone. Unless the new run needs that machine
+    # too, record it as abandoned, so that taking the earlier run down doesn't fail on it.
     with closing(Places(file.name, folder)) as places:
         survey = PlaceSurvey(places, folder)
-        survey.poll_once(on for _, on in survey.recorded)
+        survey.poll_once(place for _, place in survey.recorded)
         survey.record_gone_as_left_off(file)
-    with found_run(file.name, folder, [], "") as found:
+    with found_run(file.name, folder, known=[], store="") as found:
         take_down(found, ExportOptions(), discards=False, as_json=as_json)
 
 
@@ -392,7 +421,7 @@ def _launch(request: LaunchRequest, as_json: bool, opens: bool) -> None:
     launched = Launch(request)
     try:
         _show_until_interrupted(launched, as_json, opens)
-    except LogLostError as error:
+    except LogLostError as error:  # the syncer's saved state is gone, but a site may have the model
         _confirm_rescue(error)
         launched = Launch(replace(launched.request, may_lose_log=True))
         _show_until_interrupted(launched, as_json, opens)
@@ -502,7 +531,8 @@ def _print_suspended(launched: Launch) -> None:
         print(line)
     print(f"to end it with its current model: {_down_command(launched)}")
     places = dict.fromkeys(part.table.on for part in launched.core.parts.values())
-    if rented := [on for on in places if on != HERE and launched.places[on].is_always_paid]:
+    rented = [place for place in places if place != HERE and launched.places[place].is_always_paid]
+    if rented:
         print(f"Atoll can't switch off {', '.join(rented)}, so they may still cost money")
 
 

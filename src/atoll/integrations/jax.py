@@ -1,9 +1,22 @@
 """`join` for JAX training loops, where each step returns the parameters as a new pytree.
 
-The learner works on a torch copy of the parameters in host memory. When a step sends or receives a
-fragment (a group of the model's tensors), those tensors move between the device and that copy, so
-the step waits for the device. The two steps after a spot-checked install wait too
-(`learner/spot_checks.py`). Other steps don't wait.
+    learner, params = join(params, job=job)
+    with learner:
+        for batch in learner.batches(data, batch_size):
+            params, loss = train_step(params, batch)
+            params, is_running = learner.step(params, tokens=tokens, loss=loss)
+
+Atoll's `Learner`, which exchanges weights with the run, only knows torch tensors that it can change
+in place. So it gets a torch copy of the parameters in host memory, which is updated on demand:
+
+1. `JaxLearner.step` calls `Learner.step`.
+2. If that is about to read or change some tensors, it first calls `_refresh`, which copies them
+   from the device to the host. It may then write the run's merged weights into the host copy.
+3. `JaxLearner.step` copies the same tensors back to the device, and returns the new pytree.
+
+This happens when a step sends or receives a fragment (a group of the model's tensors), and the step
+then waits for the device. So do the two steps in which the learner checks that received weights
+were kept (`learner/spot_checks.py`). Other steps copy nothing, and don't wait.
 
 JAX and PyTorch learners can train the same model if `to_run` returns the names and shapes of the
 PyTorch model.
@@ -53,8 +66,9 @@ def join(
     yourself.
     """
     arrays = to_run(params)  # without jit, which would sort the names
-    back = _from_run(to_run, params, arrays)
-    pairs = zip(jax.tree.leaves(params), jax.tree.leaves(back), strict=True)
+    # Check that `to_run` only rearranges values: the round trip must give the same parameters.
+    round_trip = _from_run(to_run, params, arrays)
+    pairs = zip(jax.tree.leaves(params), jax.tree.leaves(round_trip), strict=True)
     if not all(jnp.array_equal(before, after) for before, after in pairs):
         raise atoll.JoinError(
             "to_run modifies the values: it may only rearrange them, and must return each one "
@@ -64,7 +78,7 @@ def join(
     site = atoll.Site(invite, name, options)
     if job is not None:
         site.assign(job)
-    learner = site.join(None, params=copies)
+    learner = site.join(None, params=copies)  # writes the run's weights into `copies`
     jax_learner = JaxLearner(learner, copies, to_run)
     return jax_learner, jax_learner.with_copies(params, tuple(copies))
 
@@ -83,16 +97,27 @@ class JaxLearner:
         self.learner = learner
         self.batches, self.scaled = learner.batches, learner.scaled
         self._copies = copies
+        """The host copy: a torch tensor for each name that `to_run` returns."""
         self._params: Params = None
+        """The loop's latest parameters, which `_refresh` reads. None before the first step."""
         self._refreshed: tuple[str, ...] = ()
+        """The tensors that were copied to the host in this step. They are sorted, because `jit`
+        compiles `_select` once for each distinct tuple.
+        """
         self._loss: float | None = None
+        """The loss that the last step has reported."""
 
         def select(params: Params, names: tuple[str, ...]) -> dict[str, jax.Array]:
             arrays = to_run(params)
             return {name: arrays[name] for name in names}
 
+        def put(params: Params, new: dict[str, jax.Array]) -> Params:
+            return _from_run(to_run, params, to_run(params) | new)
+
         self._select = jax.jit(select, static_argnums=1)
-        self._put = jax.jit(lambda params, new: _from_run(to_run, params, to_run(params) | new))
+        """Returns the named arrays of a pytree, in the run's shapes."""
+        self._put = jax.jit(put)
+        """Returns a pytree in which these arrays, given by the run's names, are replaced."""
         learner.refresh_with(self._refresh)
 
     def step(
@@ -100,18 +125,19 @@ class JaxLearner:
     ) -> tuple[Params, bool]:
         """Call this after each step. Returns the new parameters, and whether the run continues."""
         if isinstance(loss, jax.Array):
+            # Don't wait for the device. If it hasn't computed the loss yet, repeat the last one.
             loss = float(loss) if loss.is_ready() else self._loss
         self._loss = loss
         self._params = params
         self._refreshed = ()
-        is_running = self.learner.step(tokens=tokens, loss=loss)
-        # Keep the parameters, because `close` reads the remaining work from them.
+        is_running = self.learner.step(tokens=tokens, loss=loss)  # may call `_refresh`
+        # Keep the result: when the learner closes, it calls `_refresh` to send its remaining work.
         self._params = self.with_copies(params, self._refreshed)
         return self._params, is_running
 
     @property
     def assignment(self) -> atoll.Assignment:
-        """What this site does with its job."""
+        """This site's share of the job, such as the gradient accumulation that it has to use."""
         return self.learner.assignment
 
     @property
@@ -139,6 +165,7 @@ class JaxLearner:
         """The parameters, with the named tensors replaced by their values in the host copy."""
         if not names:
             return params
+        # Clone, because DLPack shares memory, and the learner later changes the host copy in place.
         new = {name: jnp.from_dlpack(self._copies[name].clone()) for name in names}
         changed = self._put(params, new)
         return jax.tree.map(lambda old, now: jax.device_put(now, old.sharding), params, changed)
@@ -153,11 +180,16 @@ class JaxLearner:
 def _from_run(
     to_run: Callable[[Params], dict[str, jax.Array]], params: Params, arrays: dict[str, jax.Array]
 ) -> Params:
-    """The inverse of `to_run`. Since `to_run` only rearranges values, this is its transpose."""
+    """The inverse of `to_run`: turn `arrays` into a pytree with the structure of `params`.
+
+    `to_run` only rearranges values, so as a linear map it is a permutation, whose inverse is its
+    transpose. Backpropagation applies exactly that transpose, so `jax.vjp` computes the inverse.
+    """
     _, transpose = jax.vjp(to_run, params)
     return transpose(arrays)[0]
 
 
 def _to_torch(array: jax.Array) -> Tensor:
+    """Copy an array into a contiguous CPU tensor that has its own memory."""
     host = jax.device_put(array, jax.devices("cpu")[0])
     return torch.utils.dlpack.from_dlpack(host).clone(memory_format=torch.contiguous_format)

@@ -2,7 +2,18 @@
 
 torchtitan has no callbacks, so this wraps a few methods of one trainer object. The learning rate
 then follows the run's progress, the run decides when training ends, and the trainer validates and
-saves the merged model.
+saves the merged model. (A *learner* trains at one site, and the run merges all sites' work.)
+
+Each wrapper gets the original method as its first argument. In the order of the trainer's calls:
+
+    torchtitan's method         our wrapper
+    load_checkpoint             `_load_and_join` joins the run
+    should_continue_training    `_should_continue` lets the run end the loop
+    microbatch_generator        `_own_batches` picks this site's batches
+    optim_step                  `_step` reports the step, and exchanges weights with the run
+    save_checkpoint, validate   `_save` and `_validate` swap in the merged model meanwhile
+
+The other wrappers copy metrics between torchtitan's loggers and Atoll's dashboard.
 """
 
 from __future__ import annotations
@@ -17,14 +28,25 @@ from torch import Tensor
 import atoll
 
 LIBRARY = atoll.Library("torchtitan", last_tried="0.5.0")
-NAMES = (
-    *("microbatch_generator", "should_continue_training", "gradient_accumulation_steps"),
-    *(f"engine.{name}" for name in ("load_checkpoint", "optim_step", "save_checkpoint")),
-    *(f"engine.{name}" for name in ("num_completed_steps", "model_parts")),
-    *(f"engine.optim.{name}" for name in ("optimizers", "lr_schedulers")),
-    *(f"engine.parallelism_context.{name}" for name in ("pp_enabled", "dp_enabled")),
-    *(f"config.training.{name}" for name in ("steps", "num_tokens_per_microbatch_per_dp_rank")),
-    *("config.optim.max_norm", "config.checkpointer.interval", "config.validator"),
+"""Makes the errors that tell the user when the installed torchtitan doesn't fit this adapter."""
+REQUIRED_ATTRIBUTES = (
+    "microbatch_generator",
+    "should_continue_training",
+    "gradient_accumulation_steps",
+    "engine.load_checkpoint",
+    "engine.optim_step",
+    "engine.save_checkpoint",
+    "engine.num_completed_steps",
+    "engine.model_parts",
+    "engine.optim.optimizers",
+    "engine.optim.lr_schedulers",
+    "engine.parallelism_context.pp_enabled",
+    "engine.parallelism_context.dp_enabled",
+    "config.training.steps",
+    "config.training.num_tokens_per_microbatch_per_dp_rank",
+    "config.optim.max_norm",
+    "config.checkpointer.interval",
+    "config.validator",
     "metrics_processor.log_validation",
 )
 """The attributes of a Trainer that this adapter uses. `TitanLearner.connect` checks further ones
@@ -55,10 +77,13 @@ class TitanLearner:
     """
 
     def __init__(self, trainer: Any) -> None:
-        LIBRARY.require(trainer, *NAMES)
-        self._trainer, self._engine, self._config = trainer, trainer.engine, trainer.config
+        LIBRARY.require(trainer, *REQUIRED_ATTRIBUTES)
+        self._trainer = trainer
+        self._engine = trainer.engine
+        self._config = trainer.config
         self._site = atoll.Site(library=LIBRARY)
         self._is_running = True
+        """False once a step has found that the run is over."""
         self._expected_calls = {"load_checkpoint"}
         """The wrapped methods that the trainer still has to call before its next step. If it
         doesn't, torchtitan has changed, and `_should_continue` raises."""
@@ -66,7 +91,7 @@ class TitanLearner:
     def connect(self) -> None:
         """Wrap the trainer's methods."""
         trainer, metrics = self._trainer, self._trainer.metrics_processor
-        is_0_4 = hasattr(metrics, "logger")
+        is_0_4 = hasattr(metrics, "logger")  # torchtitan 0.4 has one logger, and 0.5 a list
         if not is_0_4:
             offload = "config.parallelism.fsdp_enable_cpu_offloading"
             LIBRARY.require(trainer, "metrics_processor.loggers", offload)
@@ -85,11 +110,14 @@ class TitanLearner:
             *((logger, "log", self._log) for logger in loggers),
         ]
         for owner, name, wrapper in wrappers:
-            if owner is not None:
+            if owner is not None:  # a trainer may have no validator
                 LIBRARY.require(owner, name)
                 atoll.wrap(owner, name, wrapper)
 
     def _load_and_join(self, load: Callable[[], bool]) -> bool:
+        """Load the trainer's checkpoint, if any. Then describe the training to the run, take over
+        the gradient accumulation that the run assigns to this site, and join.
+        """
         is_loaded = load()
         engine, config = self._engine, self._config
         if engine.parallelism_context.pp_enabled:
@@ -97,9 +125,12 @@ class TitanLearner:
                 "pipeline parallelism isn't supported: use data or tensor parallelism"
             )
         context = engine.parallelism_context
+        # torchtitan measures its batches in tokens, so each token counts as one sample.
+        batch_size = config.training.num_tokens_per_microbatch_per_dp_rank
+        accumulation = self._trainer.gradient_accumulation_steps
         job = atoll.Job(
-            atoll.Data(config.training.num_tokens_per_microbatch_per_dp_rank, order="stream"),
-            self._trainer.gradient_accumulation_steps,
+            atoll.Data(batch_size, order="stream"),
+            accumulation,
             config.training.steps,
             replicas=context.get_mesh("dp").size() if context.dp_enabled else 1,
             is_offloaded=_is_offloaded(config),
@@ -107,7 +138,8 @@ class TitanLearner:
         )
         self._trainer.gradient_accumulation_steps = self._site.assign(job).accumulation
         optimizers = list(engine.optim.optimizers)
-        self._site.join(engine.model_parts[0], optimizers, steps_done=engine.num_completed_steps)
+        model = engine.model_parts[0]  # without pipeline parallelism, there is only one
+        self._site.join(model, optimizers, steps_done=engine.num_completed_steps)
         for scheduler in engine.optim.lr_schedulers:
             atoll.lr_by_progress(scheduler, config.training.steps)
         self._expected_calls.discard("load_checkpoint")
@@ -116,33 +148,45 @@ class TitanLearner:
     def _own_batches(self, original: Callable[[Iterable[Any]], Iterator[Any]], loader: Any) -> Any:
         """Give the trainer this site's micro-batches, out of a stream that all sites read alike."""
 
-        def counted(batches: Iterator[Any]) -> Iterator[Any]:
+        def announce_each(batches: Iterator[Any]) -> Iterator[Any]:
             for batch in batches:
                 self._expected_calls.discard("microbatch_generator")
                 self._site.begin_batch(batch)
                 yield batch
 
-        return original(counted(self._site.share_batches(loader)))
+        return original(announce_each(self._site.share_batches(loader)))
 
     def _step(self, step: Callable[[], Any]) -> Any:
-        norm = step()
+        """Take the optimizer step, and report it to the run, which may update the weights."""
+        grad_norm = step()
         self._expected_calls.discard("optim_step")
+        # `step_size` counts the tokens of all the site's processes, and each reports its share.
         tokens = self._site.assignment.step_size // dist.get_world_size()
         self._is_running = self._site.step(tokens=tokens)
-        return norm
+        return grad_norm
 
     def _save(self, save: Callable[..., bool], last_step: bool = False) -> bool:
-        """Save the merged model if a checkpoint is due. The run decides which step is the last."""
-        asked, last_step = self._config.checkpointer, not self._is_running
+        """Save the merged model if a checkpoint is due.
+
+        The trainer's `last_step` is ignored, because the run decides which step is the last.
+        """
+        last_step = not self._is_running
+        settings = self._config.checkpointer  # None if checkpoints are turned off
         step = self._engine.num_completed_steps
-        if asked is None or not (last_step or step % asked.interval == 0):
+        is_due = settings is not None and (last_step or step % settings.interval == 0)
+        if not is_due:  # torchtitan checks that again, so there is no need to swap the weights
             return save(last_step=False)
         with self._site.learner.merged("saving"):
             is_saved = save(last_step=last_step)
-            self._engine.checkpointer.maybe_wait_for_staging()  # until it has copied the weights
+            # Saving may be asynchronous, so wait until the merged weights have been copied.
+            self._engine.checkpointer.maybe_wait_for_staging()
         return is_saved
 
     def _should_continue(self, _original: Callable[[], bool]) -> bool:
+        """Called before each step. Returns whether the run goes on, and leaves it if it doesn't.
+
+        This replaces the trainer's own check, which only counts this site's steps.
+        """
         if self._expected_calls:
             raise LIBRARY.changed(f"its loop doesn't call {min(self._expected_calls)}")
         self._expected_calls = {"microbatch_generator", "optim_step"}
@@ -151,6 +195,7 @@ class TitanLearner:
         return self._is_running
 
     def _validate(self, validate: Callable[..., None], *args: Any) -> None:
+        """Validate the merged model instead of this site's own."""
         with self._site.learner.merged():
             validate(*args)
 
@@ -162,20 +207,26 @@ class TitanLearner:
         *args: Any,
         **more: Any,
     ) -> None:
+        """Also send the training loss to Atoll's dashboard."""
         self._site.learner.show(loss=loss)
         original(step, loss, *args, **more)
 
     def _show_held_out_loss(
         self, original: Callable[..., None], loss: float, *args: Any, **more: Any
     ) -> None:
+        """Also send the validation loss to Atoll's dashboard."""
         self._site.learner.show(eval_loss=loss)
         original(loss, *args, **more)
 
     def _log(self, original: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
-        original(metrics | self._site.figures, self._site.run_step[0])
+        """Add Atoll's metrics to the trainer's, and log them at the step of the whole run."""
+        atoll_metrics = self._site.figures
+        run_step, _ = self._site.run_step
+        original(metrics | atoll_metrics, run_step)
 
 
 def _is_offloaded(config: Any) -> bool:
+    """Whether FSDP keeps the parameters in host memory."""
     if hasattr(config.training, "enable_cpu_offload"):  # 0.4
         return bool(config.training.enable_cpu_offload)
     return bool(config.parallelism.fsdp_enable_cpu_offloading)

@@ -36,8 +36,11 @@ def own_package() -> Package:
     root = Path(atoll.__file__).parent
     paths = [path for path in root.rglob("*") if "__pycache__" not in path.parts and path.is_file()]
     files = {f"atoll/{path.relative_to(root)}": path.read_bytes() for path in sorted(paths)}
-    whole = pack_private(files | {"bin/atoll": scripts.program("atoll.sh").encode()})
-    return Package(gzip.compress(whole, 3), hashlib.sha256(whole).hexdigest()[:12])
+    files["bin/atoll"] = scripts.program("atoll.sh").encode()
+    tar = pack_private(files)
+    # Hash the uncompressed archive, because gzip's output includes the current time.
+    digest = hashlib.sha256(tar).hexdigest()[:12]
+    return Package(packed=gzip.compress(tar, compresslevel=3), digest=digest)
 
 
 def brought_for(trainer: str, needs_bucket: bool) -> AtollCopy:
@@ -48,7 +51,12 @@ def brought_for(trainer: str, needs_bucket: bool) -> AtollCopy:
     """
     requirements = []
     for line in metadata.requires("atoll") or ():
+        # A line looks like `rich>=13.8`, or like `NAME; extra == "bucket"` for an optional one.
         requirement, _, condition = line.partition(";")
         if not condition or (needs_bucket and re.search(r"\bbucket\b", condition)):
             requirements.append(requirement.strip())
-    return AtollCopy(own_package().digest, tuple(requirements), python_command_of(trainer))
+    return AtollCopy(
+        digest=own_package().digest,
+        requirements=tuple(requirements),
+        trainer=python_command_of(trainer),
+    )

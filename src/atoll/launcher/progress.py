@@ -1,7 +1,8 @@
 """The state of a run that `atoll up` has started, as the terminal displays it.
 
 `Launch.run` (`up.py`) keeps updating one `Progress` object and yields it after every poll.
-`cli/display.py` draws it.
+`cli/display.py` draws it. Most of the numbers come from the status of the syncer, which is the
+run's coordinator. Sites are the machines that train.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ class Incident:
     """One message for the user, such as "box has crashed, and is started again"."""
 
     at_s: float
-    """Seconds since the command began to start the syncer (before that: since it began)."""
+    """When it happened, in seconds. The clock starts with `atoll up`, and is reset to 0 when
+    `atoll up` begins to start the syncer.
+    """
     name: str
     """The subject of the message: a site, "syncer", "run", or empty."""
     what: str
@@ -38,7 +41,9 @@ class Progress:
     last_lines: dict[str, str] = field(default_factory=dict)
     """The latest line of output of each site that is still starting."""
     parts: dict[str, str] = field(default_factory=dict)
-    """Each site's state according to its machine, such as "queued". Empty if it has joined."""
+    """By site name: the state that its machine reports, such as "queued". The text is empty once
+    the site has joined, because `status` then describes it.
+    """
     running: int = 0
     """The number of sites that are running."""
     loss: float = math.nan
@@ -62,10 +67,13 @@ class Progress:
         return self.status.get("health", {})
 
     def sites_mean(self, *names: str) -> float | None:
-        """The mean of a metric that sites report under one of these names, such as their loss."""
+        """The mean of a metric that sites report under one of these names, such as their loss.
+
+        Sites that are away don't count. None if no site reports the metric.
+        """
         sites = self.status.get("learners", {}).values()
         metrics = [site.get("figures", {}) for site in sites if site.get("state") != AWAY]
-        values = [own[name] for own in metrics for name in names if name in own]
+        values = [by_name[name] for by_name in metrics for name in names if name in by_name]
         return sum(values) / len(values) if values else None
 
     @property

@@ -1,9 +1,12 @@
 """Gives the user's machine access to the status of a syncer that may be on another machine.
 
-`atoll up`, `watch`, `ls`, `export` and `down` all poll the syncer through a `Watcher`. While the
-syncer runs, `reaching` connects a watcher to it. After it has exited, `read_saved_status` downloads
-the last status that it saved. Both use the syncer's *engine*, which knows how to access its machine
-(SSH, Slurm and so on).
+`atoll up`, `watch`, `ls`, `export` and `down` all poll the syncer (the run's coordinator) through a
+`Watcher`. A watcher asks the syncer at the address in its *invite*, the run's credentials. If the
+syncer doesn't answer, the watcher reads the last saved status from its `blobs`, if it has any.
+
+While the syncer runs, `reaching` connects a watcher to it. After it has exited, `read_saved_status`
+downloads the last status that it saved. Both use the syncer's *engine*, which knows how to access
+its machine (SSH, Slurm and so on).
 """
 
 from __future__ import annotations
@@ -30,25 +33,27 @@ def reaching(engine: Engine, syncer: Part, invite: Invite) -> Iterator[Watcher]:
     If the run has a store (a bucket or shared folder), the watcher reads that. Otherwise the engine
     provides an address, such as an SSH tunnel's, which is valid until the context ends.
     """
-    with ExitStack() as stack:
-        if not invite.store:
-            invite = replace(invite, addresses=(stack.enter_context(engine.reach(syncer.port)),))
-        # If the syncer's store is on this disk, its last status stays readable after it exits.
-        is_log_here = engine.on == HERE and engine.folder.invite.exists()
-        yield Watcher(invite, engine.folder.blobs() if is_log_here and not invite.store else None)
+    if invite.store:
+        yield Watcher(invite, None)
+        return
+    with engine.reach(syncer.port) as address:
+        # If the syncer runs on this machine, its last status stays readable after it exits.
+        is_saved_here = engine.on == HERE and engine.folder.invite.exists()
+        saved_files = engine.folder.blobs() if is_saved_here else None
+        yield Watcher(replace(invite, addresses=(address,)), saved_files)
 
 
 def read_saved_status(watcher: Watcher, engine: Engine, stack: ExitStack) -> None:
-    """Download the saved status and history of a syncer that has exited, and make `watcher` read
-    them.
+    """Download an exited syncer's saved status and history, and make `watcher` read them.
 
     The downloaded files are deleted when `stack` closes. Raises EngineError.
     """
     remote_store = syncers_store(watcher.invite.run, watcher.invite.run_id)
-    documents = [remote_store / "doc" / name for name in (STATUS, HISTORY)]
+    # Each of the two documents is a folder in the store.
+    document_folders = [remote_store / "doc" / name for name in (STATUS, HISTORY)]
     local_store = stack.enter_context(TemporaryDirectory(prefix="atoll-"))
-    for node in engine.files(SYNCER):
-        files = [file for file in node.new_files() if file.path.parent in documents]
+    for node in engine.files(SYNCER):  # access to the syncer's files on each of its machines
+        files = [file for file in node.new_files() if file.path.parent in document_folders]
         node.download(
             {file: Path(local_store, file.path.relative_to(remote_store)) for file in files}
         )

@@ -36,9 +36,9 @@ from atoll.launcher.node.tunnel import (
     WAIT_FOR_STDIN,
     Forward,
     authorized_line,
-    forwarding,
-    listening,
-    wait_for_beats,
+    forward_options,
+    heartbeat_command,
+    reverse_options,
 )
 from atoll.launcher.scripts import function_call, program
 
@@ -74,7 +74,8 @@ class ShellEngine(Engine):
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:
         remote = [shell for shell in self._shells if shell.ssh_args]
-        return [[*SSH, *listening(port), *shell.ssh_args, wait_for_beats()] for shell in remote]
+        ssh = [*SSH, *reverse_options(port)]
+        return [[*ssh, *shell.ssh_args, heartbeat_command()] for shell in remote]
 
     def copy_command(self, folder: str) -> str:
         *port_option, login = self._first_shell.ssh_args or [""]  # such as -p 2222 me@box
@@ -217,7 +218,12 @@ class Ssh(ShellEngine):
         return is_next_to_syncer or site.can_reach(self._tunnel)
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
-        return [*SSH, *forwarding(local_port, port), *self._first_shell.ssh_args, WAIT_FOR_STDIN]
+        return [
+            *SSH,
+            *forward_options(local_port, port),
+            *self._first_shell.ssh_args,
+            WAIT_FOR_STDIN,
+        ]
 
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:

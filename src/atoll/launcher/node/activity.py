@@ -4,6 +4,10 @@ Linux counts the bytes that each process has written, and that each TCP connecti
 of these counts changes, the command isn't producing anything, however much CPU time it uses. The
 supervisor reports that, so that `watchdog.py` can stop a command that hangs after the run's end.
 
+The bytes written come from `/proc/PID/io`. That file doesn't count `send` calls, so it would miss
+an upload. The second half of this module therefore asks the kernel for each connection's count,
+through the binary *netlink* interface that the tool `ss` uses (see `man 7 sock_diag`).
+
 This errs on the side of waiting: a logger's heartbeats count as output, and so does traffic between
 the nodes of a site.
 """
@@ -19,22 +23,6 @@ from typing import NamedTuple
 
 import psutil
 
-# The netlink protocol that lists sockets, from the kernel's linux/inet_diag.h and linux/tcp.h.
-NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, DUMP, INET_DIAG_INFO = 4, 20, 0x301, 2
-REQUEST = struct.Struct("=IHH8x BBBxI48x")
-"""A netlink header, followed by `inet_diag_req_v2`."""
-HEADER, ATTRIBUTE = struct.Struct("=IH10x"), struct.Struct("=HH")
-"""A netlink message begins with its size and kind. So does each attribute inside it."""
-CONNECTION, BYTES_ACKED = struct.Struct("=4xHH60xI"), struct.Struct("=120xQ")
-"""The two ports and the inode in `inet_diag_msg`, and `tcpi_bytes_acked` in `tcp_info`."""
-
-
-class _Connection(NamedTuple):
-    port: int
-    peer_port: int
-    inode: int
-    sent_bytes: int
-
 
 def family_of(pid: int) -> list[psutil.Process]:
     """A process and all its descendants, even those in sessions of their own."""
@@ -48,16 +36,21 @@ class OutputWatch:
     """Tracks when a process or one of its descendants last produced output."""
 
     def __init__(self, pid: int, now_s: float) -> None:
-        self._pid, self.checked_s = pid, now_s
+        self._pid = pid
+        self.checked_s = now_s
+        """When `idle_s` last counted the output."""
         self._active_s = now_s
+        """When the count was last seen to change."""
         self._num_bytes: int | None = None
+        """The latest count; None before the first one, or if the system doesn't count."""
 
     def idle_s(self, now_s: float) -> float:
         """Count the output again, and return for how long the count hasn't changed.
 
         Always 0 on a system that doesn't count output, such as macOS.
         """
-        before, self._num_bytes = self._num_bytes, _output_bytes(self._pid)
+        before = self._num_bytes
+        self._num_bytes = _output_bytes(self._pid)
         self.checked_s = now_s
         if self._num_bytes is None or self._num_bytes != before:
             self._active_s = now_s
@@ -68,14 +61,16 @@ def _output_bytes(pid: int) -> int | None:
     """The bytes that a process and its descendants have written or sent; None if unknown."""
     if not Path("/proc/self/io").exists():
         return None
-    written_bytes, files = 0, set[str]()
+    written_bytes = 0
+    open_files: set[str] = set()  # a socket appears here as "socket:[INODE]"
     for process in family_of(pid):
         with suppress(psutil.Error, OSError):  # it may have exited meanwhile
             counts = process.io_counters()
             written_bytes += counts.write_chars + counts.write_bytes  # write_bytes includes mmap
-            files.update(str(link.readlink()) for link in Path(f"/proc/{process.pid}/fd").iterdir())
+            descriptors = Path(f"/proc/{process.pid}/fd").iterdir()
+            open_files.update(str(link.readlink()) for link in descriptors)
     try:
-        own = [each for each in _connections() if f"socket:[{each.inode}]" in files]
+        own = [each for each in _connections() if f"socket:[{each.inode}]" in open_files]
     except OSError:
         return None
     # A launcher such as torchrun talks to its workers even while they hang. So leave out the
@@ -85,21 +80,65 @@ def _output_bytes(pid: int) -> int | None:
     return written_bytes + sum(connection.sent_bytes for connection in outward)
 
 
+# ---------------------------------------------------------------- asking the kernel
+
+# The numbers and layouts are from the kernel's linux/netlink.h, linux/inet_diag.h and linux/tcp.h.
+# In a layout, "60x" skips 60 bytes of fields that we don't need.
+NETLINK_SOCK_DIAG = 4
+"""The netlink protocol that lists sockets."""
+SOCK_DIAG_BY_FAMILY = 20
+"""The kind of our request, and of each reply that describes a socket."""
+DUMP = 0x301
+"""The flags NLM_F_REQUEST | NLM_F_DUMP, which ask for all matching sockets."""
+INET_DIAG_INFO = 2
+"""The kind of the attribute that holds a connection's `tcp_info`."""
+ALL_TCP_STATES = 0xFFFFFFFF
+MAX_PACKET_BYTES = 1 << 16
+
+REQUEST = struct.Struct("=IHH8x BBBxI48x")
+"""A header (size, kind, flags), then `inet_diag_req_v2` (family, protocol, attributes, states)."""
+HEADER = struct.Struct("=IH10x")
+"""The start of each reply: its size and kind. A `CONNECTION` and its attributes follow."""
+CONNECTION = struct.Struct("=4xHH60xI")
+"""`inet_diag_msg`: the local port, the peer's port, and the socket's inode."""
+ATTRIBUTE = struct.Struct("=HH")
+"""The start of each attribute: its size and kind."""
+BYTES_ACKED = struct.Struct("=120xQ")
+"""The field `tcpi_bytes_acked` of `tcp_info`: how many bytes the peer has received."""
+
+
+class _Connection(NamedTuple):
+    """One end of a TCP connection. The ports are in network byte order, and are only compared."""
+
+    port: int
+    peer_port: int
+    inode: int
+    sent_bytes: int
+
+
 def _connections() -> Iterator[_Connection]:
-    """All TCP connections. They are needed because `/proc/PID/io` doesn't count `send` calls."""
+    """All TCP connections of all processes, over IPv4 and IPv6."""
+    wanted_attributes = 1 << (INET_DIAG_INFO - 1)  # a bit mask
     for family in (socket.AF_INET, socket.AF_INET6):
-        wanted, all_states = 1 << (INET_DIAG_INFO - 1), 2**32 - 1
-        head = (REQUEST.size, SOCK_DIAG_BY_FAMILY, DUMP)
-        request = REQUEST.pack(*head, family, socket.IPPROTO_TCP, wanted, all_states)
-        for body in _ask_kernel(request):
+        header = (REQUEST.size, SOCK_DIAG_BY_FAMILY, DUMP)
+        query = (family, socket.IPPROTO_TCP, wanted_attributes, ALL_TCP_STATES)
+        for body in _ask_kernel(REQUEST.pack(*header, *query)):
             port, peer_port, inode = CONNECTION.unpack_from(body)
-            offset = CONNECTION.size
-            while offset < len(body):
-                size, kind = ATTRIBUTE.unpack_from(body, offset)
-                if kind == INET_DIAG_INFO and size >= ATTRIBUTE.size + BYTES_ACKED.size:
-                    (sent_bytes,) = BYTES_ACKED.unpack_from(body, offset + ATTRIBUTE.size)
-                    yield _Connection(port, peer_port, inode, sent_bytes)
-                offset += _padded(size)
+            sent_bytes = _sent_bytes_in(body)
+            if sent_bytes is not None:
+                yield _Connection(port, peer_port, inode, sent_bytes)
+
+
+def _sent_bytes_in(body: bytes) -> int | None:
+    """Search a reply's attributes for the bytes sent. None if the kernel hasn't included them."""
+    offset = CONNECTION.size
+    while offset < len(body):
+        size, kind = ATTRIBUTE.unpack_from(body, offset)
+        # An old kernel's `tcp_info` is too short to have the field.
+        if kind == INET_DIAG_INFO and size >= ATTRIBUTE.size + BYTES_ACKED.size:
+            return int(BYTES_ACKED.unpack_from(body, offset + ATTRIBUTE.size)[0])
+        offset += _padded(size)
+    return None
 
 
 def _ask_kernel(request: bytes) -> Iterator[bytes]:
@@ -107,8 +146,8 @@ def _ask_kernel(request: bytes) -> Iterator[bytes]:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_SOCK_DIAG) as kernel:
         kernel.send(request)
         while True:
-            packet = kernel.recv(1 << 16)
-            while packet:
+            packet = kernel.recv(MAX_PACKET_BYTES)
+            while packet:  # a packet holds several replies
                 size, kind = HEADER.unpack_from(packet)
                 if kind != SOCK_DIAG_BY_FAMILY:  # the end of the list
                     return

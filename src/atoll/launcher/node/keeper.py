@@ -110,9 +110,9 @@ def _commands_for_tunnel(
 ) -> list[list[str]]:
     """Alternative `ssh` commands that forward `local_port` to the syncer; empty if not needed."""
     if part.tunnel is not None:
-        return tunnel_commands(part.tunnel, (local_port, part.port), node_folder)
+        return tunnel_commands(part.tunnel, local_port, part.port, node_folder)
     if part.is_relayed:
-        return commands_to_relay((local_port, invite.addresses[0].port))
+        return commands_to_relay(local_port, invite.addresses[0].port)
     return []
 
 

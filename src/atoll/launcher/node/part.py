@@ -1,7 +1,9 @@
 """Defines a *part* of a run, which is the syncer or one site, and the files that start it.
 
-Every engine (SSH, Slurm, Kubernetes and so on) starts a part in the same way. It puts these files
-into a private folder on each node, and runs `bash start.sh`:
+The syncer coordinates the run, and sites train. `Part` says what to start, and `PartState` how it
+is doing. A part's *place* says where it runs, such as `ssh://me@box`, and an *engine* is the code
+for one kind of place (SSH, Slurm, Kubernetes and so on). Every engine starts a part in the same
+way. It puts these files into a private folder on each node, and runs `bash start.sh`:
 
     start.sh      runs the user's setup command, and then `atoll part`, the node's supervisor
     part.json     the `Part`, with its invite and keys
@@ -38,7 +40,10 @@ from atoll.launcher.config.sites import SYNCER, SiteTable
 from atoll.launcher.node.restarts import HEALTHY_S
 from atoll.launcher.node.state import NodeState, node_state_in
 
-SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
+SCRIPT = "start.sh"
+PART = "part.json"
+SECRETS = "secrets.sh"
+WORK = "work.tgz"
 COPY_NOTES = "copy-notes"
 """The file in which `deleting.sh` reports conflicts between uploaded files and the site's own."""
 CAN_MOVE = "ATOLL_CAN_MOVE"
@@ -47,9 +52,11 @@ STOP_S = 900
 """How long a part gets to exit after SIGTERM. Usually it needs far less: just enough to finish the
 current step and upload its remaining work.
 """
-MAX_DEATHS, REPLACE_S = 10, 3
-"""How often in a row a supervisor may die, as when memory or the disk is full. After its n-th
-death, `start.sh` waits `REPLACE_S` * n * n seconds, which makes a quarter of an hour in all.
+MAX_DEATHS = 10
+"""How often in a row a supervisor may die, as when memory or the disk is full."""
+REPLACE_S = 3
+"""After a supervisor's n-th death, `start.sh` waits this many seconds times n * n before it starts
+another. That makes a quarter of an hour in all.
 """
 
 
@@ -84,18 +91,21 @@ class Part(msgspec.Struct, frozen=True):
     table: SiteTable
     """The part's settings: its place, command, setup, GPUs and so on."""
     max_alone_s: float = 0.0
-    """How long the part keeps running while it can't be of use (`watchdog.py`). 0 means no limit.
+    """How long the part waits before it exits, when it is alone: for example, a site whose syncer
+    doesn't answer (`watchdog.py`). 0 means no limit.
     """
     has_store: bool = False
     """Whether the run is in a bucket or a shared folder."""
     port: int = 0
     """The syncer's port, unless the run has a store."""
     run_id: str = ""
+    """The run's unique ID, which tells it from earlier runs with the same name."""
     secrets: dict[str, str] = {}
     """Environment variables that must not appear in any command line."""
     invite: str = ""
     """The text of a site's invite: the syncer's address, and the site's credentials."""
     tunnel: SshTunnel | None = None
+    """How a site reaches the syncer over SSH; None if it opens no tunnel to the syncer."""
     is_relayed: bool = False
     """Whether the invite's address leads through the user's machine (`launcher/relay.py`)."""
     atoll: tuple[str, ...] = ("atoll",)
@@ -103,7 +113,9 @@ class Part(msgspec.Struct, frozen=True):
     brought: AtollCopy | None = None
     """The copy of Atoll that is uploaded with the part; None if the machine has its own Atoll."""
     healthy_s: float = HEALTHY_S
-    """See `restarts.py`. With 0, as in `atoll chaos`, the command may die any number of times."""
+    """How long the command has to work for its earlier failures to be forgotten (`restarts.py`).
+    With 0, as in `atoll chaos`, the command may die any number of times.
+    """
     experiment: str = ""
     """The digest of the code and the configs, so that the site is restarted if they change."""
     continues: bool = False
@@ -123,7 +135,7 @@ class Part(msgspec.Struct, frozen=True):
     """Whether the syncer stays up after the run's end, so that `atoll down` can fetch the model."""
 
     def __repr__(self) -> str:
-        return f"Part({self.name})"
+        return f"Part({self.name})"  # without the secrets
 
     @property
     def name(self) -> str:
@@ -142,7 +154,8 @@ class Part(msgspec.Struct, frozen=True):
         An engine stores the stamp when it starts the part. If a later `atoll up` computes a
         different stamp, it restarts the part.
         """
-        # If another site becomes the one that pushes to the Hub, that is no reason to restart it.
+        # Leave out what can change without needing a restart: the list of all sites' places, the
+        # option --continue, and which site is the one that may push to the Hugging Face Hub.
         env = {name: value for name, value in self.table.env.items() if name != KEEPS_OFF_HUB}
         table = dataclasses.replace(self.table, env=env)
         hashed = replace(self, table=table, places=(), continues=False)
@@ -151,12 +164,16 @@ class Part(msgspec.Struct, frozen=True):
 
     @property
     def placement(self) -> str:
-        """A hash that identifies the part's place without revealing it to readers of the store."""
+        """A hash of the part's place. It can be kept in a bucket without revealing a host name."""
         return hashlib.sha256(f"{self.run_id} {self.table.on}".encode()).hexdigest()
 
     @property
     def master_port(self) -> int:
-        """The port for torch.distributed. Two sites on one machine need different ports."""
+        """The port for torch.distributed, from 10,002 to 19,999.
+
+        It is derived from the names, so a site's nodes agree on it without talking, and two sites
+        on one machine almost always get different ports.
+        """
         return 10_002 + zlib.crc32(f"{self.run} {self.name}".encode()) % 9998
 
     def to_files(self, work: bytes | None) -> dict[str, bytes]:
@@ -207,6 +224,7 @@ class PartState(NamedTuple):
     why: str = ""
     """The engine's explanation of the phase, such as "in Slurm's queue (Priority)"."""
     node: NodeState = NodeState()
+    """What the part's supervisor has last written to `state.json`."""
 
     @property
     def is_active(self) -> bool:
@@ -216,14 +234,20 @@ class PartState(NamedTuple):
     @property
     def is_cut_off(self) -> bool:
         """Whether the command has trained, and then crashed or was stopped before it finished."""
-        if self.phase == "over":  # the run may have ended while the command was being restarted
+        if self.phase == "over":
+            # The part also exits with 0 if its command crashed, and the run ended before the
+            # restarted command had joined. `node.why` then still says how the command had failed.
             was_restarting = bool(self.node.why) and self.node.stage != "running"
             return self.node.has_stepped and was_restarting
         return self.node.has_stepped and self.phase in ("failed", "stopped")
 
     def is_of_other_run(self, run_ids: Collection[str]) -> bool:
-        """Whether the part belongs to another run, which only has the same name."""
-        return self.stamp.partition("-")[0] not in ("", *run_ids)
+        """Whether the part belongs to another run, which only has the same name.
+
+        `run_ids` are all IDs that our run has had. A part with an unknown stamp counts as ours.
+        """
+        run_id, _, _ = self.stamp.partition("-")
+        return bool(run_id) and run_id not in run_ids
 
     @staticmethod
     def of_folder(stamp: str, end: str, node: str) -> PartState:
@@ -238,11 +262,11 @@ class PartState(NamedTuple):
 
 def script_of(part: Part) -> str:
     """The text of a part's `start.sh`. `launcher/scripts/start.sh` explains the variables."""
-    table, brought = part.table, part.brought
+    table = part.table
     has_command = bool(table.command) and not part.is_syncer
-    trainer = list(brought.trainer) if brought else []
-    is_python_known = bool(trainer and _PYTHON.fullmatch(trainer[-1]))
-    bring_options = ["trainer" if trainer else "alone", *brought.requirements] if brought else []
+    # The run's version is only demanded of a plain `atoll` on the PATH, not of a custom command.
+    required_version = __version__ if part.atoll == ("atoll",) else ""
+    copy = _copy_variables(part.brought)
     return scripts.program(
         "start.sh",
         [f'# This is "{part.name}" of the run "{part.run}".'],
@@ -252,19 +276,46 @@ def script_of(part: Part) -> str:
         atoll_setup=table.setup.strip(),
         atoll_program=shlex.split(table.command)[0] if has_command else "",
         atoll_command=list(part.atoll),
-        atoll_version=__version__ if part.atoll == ("atoll",) else "",
-        atoll_copy=f"{PACKAGES}/{brought.digest}" if brought else "",
-        atoll_python=trainer if is_python_known else [],
-        atoll_trainer=trainer[0] if trainer else "",
-        atoll_bring_options=bring_options,
+        atoll_version=required_version,
+        atoll_copy=copy.folder,
+        atoll_python=copy.python,
+        atoll_trainer=copy.trainer_program,
+        atoll_bring_options=copy.bring_options,
         atoll_max_deaths=MAX_DEATHS,
         atoll_pause_s=REPLACE_S,
     )
 
 
+class _CopyVariables(NamedTuple):
+    """What `start.sh` needs in order to run an uploaded copy of Atoll in the trainer's Python."""
+
+    folder: str
+    python: list[str]
+    """The command that runs the trainer's Python; empty if `start.sh` has to find it."""
+    trainer_program: str
+    """A program such as torchrun, whose `#!` line may name that Python."""
+    bring_options: list[str]
+    """The arguments of `bring.py`, which installs Atoll's missing dependencies."""
+
+
+def _copy_variables(copy: AtollCopy | None) -> _CopyVariables:
+    """The variables for this copy of Atoll. They are all empty if no copy is uploaded."""
+    if copy is None:
+        return _CopyVariables(folder="", python=[], trainer_program="", bring_options=[])
+    trainer = list(copy.trainer)  # empty if nothing trains on this machine
+    is_python_known = bool(trainer and _PYTHON.fullmatch(trainer[-1]))
+    return _CopyVariables(
+        folder=f"{PACKAGES}/{copy.digest}",
+        python=trainer if is_python_known else [],
+        trainer_program=trainer[0] if trainer else "",
+        bring_options=["trainer" if trainer else "alone", *copy.requirements],
+    )
+
+
 def _environment_of(part: Part) -> dict[str, str]:
     """The environment variables that are the same on all of a part's nodes, except its secrets."""
-    table, port = part.table, str(part.master_port)
+    table = part.table
+    port = str(part.master_port)
     env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **table.env}
     if table.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
         env["NNODES"] = env["PET_NNODES"] = str(table.nodes)
@@ -283,10 +334,13 @@ def python_command_of(command: str) -> tuple[str, ...]:
     then reads the Python from that program's `#!` line.
     """
     words = shlex.split(command)
-    if words[1:2] == ["run"] and PurePosixPath(words[0]).name in _RUNNERS:
-        pythons = [number for number, word in enumerate(words) if _PYTHON.fullmatch(word)]
-        return tuple(words[: pythons[0] + 1]) if pythons else (*words[:2], "python")
-    return tuple(words[:1])
+    uses_runner = words[1:2] == ["run"] and PurePosixPath(words[0]).name in _RUNNERS
+    if not uses_runner:
+        return tuple(words[:1])
+    for index, word in enumerate(words):
+        if _PYTHON.fullmatch(word):  # keep the runner's options, as in `conda run -n env python`
+            return tuple(words[: index + 1])
+    return (*words[:2], "python")
 
 
 _PYTHON = re.compile(r"(.*/)?python[0-9.]*")

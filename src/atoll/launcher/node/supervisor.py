@@ -11,6 +11,7 @@ file, and releases the lock to tell them to leave the run (`common/protocol/site
     75          it was told to stop, and has left          start it again later
     1           it keeps failing, but may work later       start it again, perhaps elsewhere
 
+An *attempt* is one start of the command. A *learner* is a training process that has joined the run.
 `endings.py` chooses the exit code, and `restarts.py` has the rule for restarts.
 """
 
@@ -47,10 +48,14 @@ EXIT_S = 3.0
 DISMISSED_S = 10.0
 """How long a command gets to exit by itself after the run has told it to stop."""
 POLL_S = 0.1
-WARNINGS_S, MAX_WARNINGS = 2.0, 20
-"""How often to read the events file while the command trains, and how many warnings to report."""
-IDLE_S, ACTIVITY_S = 600.0, 10.0
-"""After how long without any output a command counts as idle, and how often to check that."""
+READ_EVENTS_S = 2.0
+"""How often to read the events file once the command has joined the run."""
+MAX_WARNINGS = 20
+"""The most warnings from the command that are passed on to `atoll up`."""
+IDLE_S = 600.0
+"""After how long without any output a command counts as idle."""
+ACTIVITY_S = 10.0
+"""How often to check whether the command is idle."""
 STARTING_AGAIN = "starting it again"
 
 log = logging.getLogger("atoll.run")
@@ -89,11 +94,27 @@ class Program(Protocol):
         """
 
 
+@dataclass(slots=True)
+class _WatchTimes:
+    """The times that `Supervisor._watch` keeps track of, in seconds since the command's start."""
+
+    now_s: float = 0.0
+    events_read_s: float = 0.0
+    """When the events file was last read."""
+    next_reminder_s: float = REMIND_S
+    """When to log next that the command hasn't joined the run."""
+    dismissed_s: float = math.inf
+    """When the run told the command to stop; infinite if it hasn't."""
+
+
 class Supervisor:
     """Keeps one `Program` running. Call `run` in the main thread, because it handles signals."""
 
     def __init__(self, program: Program, restarts: Restarts, report: StateFile) -> None:
-        self._program, self._restarts, self._report = program, restarts, report
+        self._program = program
+        self._restarts = restarts
+        self._report = report
+        """The node's state, from which `atoll up` learns how the command is doing."""
         self._stop_signal_s: float | None = None
         """When the first stop signal arrived; None if there was none."""
         self._is_hurried = False
@@ -171,7 +192,9 @@ class Supervisor:
     ) -> None:
         """After a stop signal, give the command time to leave the run and save a final model."""
         while self._has_time_to_leave(max(leave_s, attempt.needed_s)):
-            attempt.events, attempt.exit_code = site.events_in(events), process.poll()
+            attempt.events = site.events_in(events)
+            attempt.exit_code = process.poll()
+            # After the run's end, a script that has left may still be saving the final model.
             is_saving = attempt.has_seen_end and attempt.exit_code is None
             if not attempt.has_learner and not is_saving:
                 return
@@ -188,6 +211,7 @@ class Supervisor:
         new = [event.text for event in attempt.events if event.kind == "warning"]
         warnings = tuple(dict.fromkeys([*self._report.state.warnings, *new]))
         self._report.update(warnings=warnings[:MAX_WARNINGS], has_learner=attempt.has_learner)
+        # The trainer reports each new best checkpoint as "SCORE PATH".
         if bests := [event.text for event in attempt.events if event.kind == "best"]:
             score, _, path = bests[-1].partition(" ")
             self._report.update(best=BestCheckpoint(float(score), path))
@@ -200,28 +224,21 @@ class Supervisor:
         """Wait until the command exits, or until there is a reason to end it.
 
         The reasons are a stop signal, a command that stays after the run has told it to stop, and a
-        command that hasn't begun to join within `start_s`.
+        command that hasn't begun to join within `start_s` (0 means no limit). In these cases
+        `attempt.exit_code` stays None, and the caller ends the command.
         """
         began_s = time.monotonic()
-        joined_s = None  # when the command joined the run
-        # These three times count from `began_s`.
-        remind_s = REMIND_S  # when to log next that the command hasn't joined
-        read_s = 0.0  # when the events file was last read
-        dismissed_s = math.inf  # when the run told the command to stop
+        joined_s: float | None = None
+        times = _WatchTimes()
         output = OutputWatch(process.pid, began_s)
         while not self._is_stopping and process.poll() is None:
             time.sleep(POLL_S)
-            took_s = time.monotonic() - began_s
-            # Until the command joins, read its events at every poll. Later, less often is enough.
-            if joined_s is None or took_s > read_s + WARNINGS_S:
-                self._read_events(events, attempt)
-                read_s = took_s
-                if attempt.is_dismissed:
-                    dismissed_s = min(dismissed_s, took_s)
-            if took_s > dismissed_s + DISMISSED_S:
-                return  # the command hangs, so the caller kills it
-            if time.monotonic() > output.checked_s + ACTIVITY_S:
-                self._report.update(is_writing=output.idle_s(time.monotonic()) < IDLE_S)
+            times.now_s = time.monotonic() - began_s
+            self._read_events_if_due(events, attempt, times, has_joined=joined_s is not None)
+            if times.now_s > times.dismissed_s + DISMISSED_S:
+                return  # it should have exited by now, so it hangs
+            self._report_activity_if_due(output)
+
             if joined_s is not None:
                 attempt.worked_s = time.monotonic() - joined_s
             elif attempt.has("joined"):
@@ -229,14 +246,36 @@ class Supervisor:
                 self._report.update(stage="running")
                 self._program.joined()
             elif attempt.has("joining"):
-                continue  # the learner says what it is waiting for, and has its own limit
-            elif 0 < start_s < took_s:
-                return  # the command hasn't begun to join in time
-            elif took_s > remind_s:
-                remind_s *= 2
-                text = "the command hasn't joined the run after %.0f s: %s"
-                log.info(text, took_s, self._program.why_not_joining(attempt))
+                pass  # the learner itself logs what it is waiting for, and has its own time limit
+            elif 0 < start_s < times.now_s:
+                return  # it hasn't begun to join in time
+            else:
+                self._remind_if_due(attempt, times)
         attempt.exit_code = process.poll()
+
+    def _read_events_if_due(
+        self, events: Path, attempt: Attempt, times: _WatchTimes, *, has_joined: bool
+    ) -> None:
+        """Read the events at every poll until the command joins, and less often afterwards."""
+        if not has_joined or times.now_s > times.events_read_s + READ_EVENTS_S:
+            self._read_events(events, attempt)
+            times.events_read_s = times.now_s
+            if attempt.is_dismissed:
+                times.dismissed_s = min(times.dismissed_s, times.now_s)
+
+    def _report_activity_if_due(self, output: OutputWatch) -> None:
+        """Record whether the command still produces output. `watchdog.py` uses this after the run's
+        end, to tell a command that is saving its model from one that hangs.
+        """
+        if time.monotonic() > output.checked_s + ACTIVITY_S:
+            self._report.update(is_writing=output.idle_s(time.monotonic()) < IDLE_S)
+
+    def _remind_if_due(self, attempt: Attempt, times: _WatchTimes) -> None:
+        """Log why the command may not have joined yet, at doubling intervals."""
+        if times.now_s > times.next_reminder_s:
+            times.next_reminder_s *= 2
+            text = "the command hasn't joined the run after %.0f s: %s"
+            log.info(text, times.now_s, self._program.why_not_joining(attempt))
 
 
 def _kill_remaining(process: subprocess.Popen[bytes]) -> None:
