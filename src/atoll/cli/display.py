@@ -61,7 +61,7 @@ class RunDisplay:
             for printed in incident.output.splitlines():
                 self.console.print(Text(f"  | {printed}"), soft_wrap=True)
             self._num_incidents_shown += 1
-        if not progress.status:
+        if not progress.status:  # the syncer hasn't answered yet
             self.show_stage(progress.doing)
             return
         self._live.update(view(progress), refresh=True)
@@ -79,16 +79,17 @@ class RunDisplay:
 
     def _print_progress_line(self, progress: Progress) -> None:
         """Print a line for each tenth of the run. The line for 0% waits for a time estimate."""
-        tenths, left_s = int(10 * progress.share), progress.health.get("left_s")
+        tenths = int(10 * progress.share)
+        left_s = progress.health.get("left_s")
         if self._printed_tenths is None and tenths == 10:
             return  # the run had already ended: the command will extend it, or print its summary
-        if progress.health.get("state") == "unknown":
+        if progress.health.get("state") == "unknown":  # the syncer doesn't answer: say why, once
             if progress.health["why"] != self._why_unknown:
                 self._why_unknown = progress.health["why"]
                 self.console.print(Text(f"unknown: {self._why_unknown}"), soft_wrap=True)
             return
         if progress.status.get("length") == "unknown":
-            return
+            return  # without a length, a percentage would mean nothing
         if tenths == self._printed_tenths or (tenths == 0 and left_s is None):
             return
         self._printed_tenths = tenths
@@ -164,10 +165,12 @@ def _site_lines(progress: Progress) -> list[str]:
         return []
     is_known = progress.health.get("state") != "unknown"
     learners = progress.status.get("learners", {}) if is_known else {}
-    account, lines = account_in(progress.status), []
+    account = account_in(progress.status)
+    lines = []
     names = sorted({*progress.parts, *learners})[:MAX_SITES]
     for name in names:
         learner = learners.get(name, {})
+        # Until a site has joined, only its machine knows what it is doing, such as "queued".
         doing = progress.parts.get(name) or SITE_STATES.get(learner.get("state", ""), "running")
         words = [f"  {name:<{max(map(len, names))}}", f"{doing:<10}"]
         if account.share_of(name):

@@ -6,7 +6,8 @@ finds the run from the command's arguments, and prints the results. `atoll logs`
 
 A *part* is the run's syncer (its coordinator) or one of its training sites. A *place* is where a
 part runs, such as `ssh://me@box`; variables called `on` hold a place. In a `FoundRun`, `found`
-has the parts at each place that has answered, and `left` the error of each place that hasn't.
+has the parts at each place that has answered, and `failed_places` the error of each place that
+couldn't be reached or cleaned up.
 """
 
 from __future__ import annotations
@@ -105,7 +106,8 @@ def launched_run(
     run_file = file_of_run(run, directory) if root is None or Path(run).is_file() else None
     if run_file is not None:
         file = read_sites(run_file, run_file.stem)
-        name, at = file.name, at or file.launch.at
+        name = file.name
+        at = at or file.launch.at
         has_recorded_places = RunFolder(directory or folder_named(name).root).places_file.exists()
         if not has_recorded_places:
             places += [table.on for table in (file.syncer, *file.sites) if table.on]
@@ -115,7 +117,8 @@ def launched_run(
     # A cluster's syncer may be on its login node, which is a place of its own.
     syncer_places = [engine_at(place, name, folder).syncer_on for place in places]
     places += [on for on in syncer_places if on != HERE]
-    return found_run(name, folder, places, f"{checked_place(at)}/{name}" if at else "")
+    store = f"{checked_place(at)}/{name}" if at else ""
+    return found_run(name, folder, known=places, store=store)
 
 
 def _checked_folder(run: str, name: str, root: Path | None) -> RunFolder:
@@ -168,7 +171,8 @@ def take_down(found: FoundRun, options: ExportOptions, discards: bool, as_json: 
             teardown.check_out(options.out)
         teardown.end(options, discards)
     # Machines that the user rents keep costing money after their parts have stopped.
-    used = dict.fromkeys([*(on for on, parts in found.found.items() if parts), *teardown.left_off])
+    with_parts = [on for on, parts in found.found.items() if parts]
+    used = dict.fromkeys([*with_parts, *teardown.left_off])  # and places dropped from the run
     rented = [on for on in used if on != HERE and found.places[on].is_always_paid]
     if as_json:
         left = {

@@ -125,7 +125,8 @@ def json_summary(poll: Poll, name: str) -> dict[str, Any]:
     health: HealthStatus = status.get("health", {})
     if not (poll.answers or is_over(poll) or is_silence_explained(poll)):
         health = {**health, "state": "unknown", "why": poll.why}
-    counts, counts_steps = status.get("counts", {}), bool(status.get("budget_steps"))
+    traffic = status.get("counts", {})
+    is_in_steps = bool(status.get("budget_steps"))
     is_length_known = status.get("length") != "unknown"
     run = RunSummary(
         run=name,
@@ -136,16 +137,16 @@ def json_summary(poll: Poll, name: str) -> dict[str, Any]:
         syncer_epoch=status.get("epoch"),
         progress=health.get("progress") if is_length_known else None,
         left_s=health.get("left_s"),
-        merged_steps=status["merged_steps"] if counts_steps or not is_length_known else None,
-        budget_steps=status["budget_steps"] if counts_steps and is_length_known else None,
+        merged_steps=status["merged_steps"] if is_in_steps or not is_length_known else None,
+        budget_steps=status["budget_steps"] if is_in_steps and is_length_known else None,
         trained_tokens=status.get("trained"),
         merged_tokens=status.get("merged"),
         tokens_per_s=health.get("tokens_per_s"),
         merges=status.get("tally", {}).get("merges"),
         last_merge_s=health.get("last_merge_s"),
         sync_interval_steps=status.get("sync_interval"),
-        bytes_up=counts.get("bytes_in"),
-        bytes_down=counts.get("bytes_out"),
+        bytes_up=traffic.get("bytes_in"),
+        bytes_down=traffic.get("bytes_out"),
         cost=status.get("cost"),
         changes=status.get("changes", []),
         findings=status.get("findings", []),

@@ -45,6 +45,7 @@ from atoll.launcher.config.run_folder import RunFolder, watcher_at
 from atoll.launcher.overview import monitoring
 
 SITE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
+SHORTEST_INTERVAL_S = 0.1
 FILE_COLUMNS = 200
 """The width of the output of `--once` when it goes to a file or a pipe."""
 
@@ -73,16 +74,21 @@ def watch(
         if RunFolder(run).places_file.exists():
             # `atoll up` started this run, so its machines can tell why a syncer is silent.
             monitor = stack.enter_context(monitoring(RunFolder(run)))
-            poll_again, first_poll, watcher = monitor.poll, monitor.poll(), monitor.watcher
+            poll_again = monitor.poll
+            first_poll = poll_again()
+            watcher = monitor.watcher
         else:
             watcher = watcher_at(run)
-            poll_again, first_poll = watcher.poll, watcher.poll()
+            poll_again = watcher.poll
+            first_poll = poll_again()
         if save is not None:
             save_dashboard(watcher, save)
             return
         if opens:
             open_dashboard(watcher, run)
-        polls = islice(_polls(first_poll, poll_again, max(0.1, every_s)), 1 if once else None)
+        polls = _polls(first_poll, poll_again, max(SHORTEST_INTERVAL_S, every_s))
+        if once:
+            polls = islice(polls, 1)
         _show(polls, watcher.invite.run, run, once, as_json)
 
 
@@ -105,7 +111,8 @@ def _show(polls: Iterator[Poll], name: str, run: Path, once: bool, as_json: bool
             if state != before:
                 print(status_line(poll, name, run), flush=True)
                 before = state
-    if not (poll.answers or is_over(poll)):  # only with --once
+    # `poll` is now the last one. Without --once, the polls only end when the run is over.
+    if not (poll.answers or is_over(poll)):
         raise typer.Exit(1)
     if is_over(poll) and not as_json:
         print(*summary_lines(poll.status), next_step(run), sep="\n")
@@ -178,7 +185,8 @@ def view(poll: Poll, name: str, run: Path) -> Group:
 
 
 def _site_table(status: Status) -> Table:
-    account, table = account_in(status), Table(box=None, pad_edge=False)
+    account = account_in(status)
+    table = Table(box=None, pad_edge=False)
     # In a run that is counted in steps, the "tokens" may be images or other samples.
     unit = "inputs" if status.get("budget_steps") else "tokens"
     for heading in ("site", "state", "step", unit, "s/step", "loss", "share"):

@@ -1,9 +1,10 @@
 """`join` for JAX training loops, where each step returns the parameters as a new pytree.
 
-    learner, params = join(params, job=job)
+    learner, params = join(params)
     with learner:
-        for batch in learner.batches(data, batch_size):
-            params, loss = train_step(params, batch)
+        is_running = True
+        while is_running:
+            params, loss = train_step(params)
             params, is_running = learner.step(params, tokens=tokens, loss=loss)
 
 Atoll's `Learner`, which exchanges weights with the run, only knows torch tensors that it can change
