@@ -74,7 +74,7 @@ def two_gpus() -> dict[str, str]:
 
 
 @pytest.hookimpl(tryfirst=True)  # xdist reads the groups in the same hook
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Run the longest files first, so that no worker is left alone with one at the end.
 
     Tests that share an expensive fixture go to one worker, so that it is only built once.
