@@ -30,7 +30,7 @@ def root(tmp_path: Path) -> Path:
 def test_suites_are_stale_once_the_source_changes(root: Path) -> None:
     tested = commit(root, "src/a.py", "1")
     assert stale_suites(root) == dict.fromkeys(SUITES)
-    assert [run_and_record(suite, ["true"], root) for suite in SUITES] == [0, 0, 0]
+    assert [run_and_record(suite, ["true"], root) for suite in SUITES] == [0] * len(SUITES)
     commit(root, "README.md", "other files don't matter")
     assert stale_suites(root) == {}
     (root / "src/b.py").write_text("2")
