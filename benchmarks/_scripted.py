@@ -25,7 +25,7 @@ from atoll.common.store.log.chain import tile_digest, tile_name
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import FragmentNews, LearnerReport, News
 from atoll.core.states import INITIAL
-from atoll.learner.run_terms import FirstContact
+from atoll.learner.first_contact import FirstContact
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile

@@ -244,7 +244,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "common/protocol/tls.py": "certificates are valid from a day before they were made",
         "cli/demo.py": "the name of a folder",
         "cli/export.py": "shown",
-        "learner/run_terms.py": "shown",
+        "learner/first_contact.py": "shown",
         "demo/chaos/orders.py": "for faults on purpose",
         "common/observe/dashboard/history.py": "shown: when something happened",
         "common/watcher.py": "shown: whether a syncer still writes; by its changes, too",

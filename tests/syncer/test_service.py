@@ -40,7 +40,7 @@ from atoll.core import effects as fx
 from atoll.core.messages import FragmentNews
 from atoll.core.reasons import ENDED
 from atoll.core.states import TRAINING
-from atoll.learner.run_terms import FirstContact
+from atoll.learner.first_contact import FirstContact
 from atoll.syncer import log_thread
 from atoll.syncer.model_files import SavedFiles, load_model_files
 from atoll.syncer.open_run import OpenRun

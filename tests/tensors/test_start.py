@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from atoll.learner.model_files import was_loaded_by_name
+from atoll.learner.pretrained import was_loaded_by_name
 from atoll.tensors import Layout
 from atoll.tensors.describe import describe, num_values, tensors_of
 from atoll.tensors.flat import gather

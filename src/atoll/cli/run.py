@@ -110,7 +110,7 @@ def run(
 
 def _fill_placeholders(command: list[str], invite: Invite) -> list[str]:
     """Replace the command's placeholders. This asks the syncer how many sites the run has (M)."""
-    from atoll.learner.run_terms import FirstContact
+    from atoll.learner.first_contact import FirstContact
 
     with closing(FirstContact(endpoint_of(invite), time.monotonic() + WAIT_S)) as syncer:
         text, effects = divided(shlex.join(command), syncer.terms().protocol.M)

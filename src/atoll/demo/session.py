@@ -75,7 +75,7 @@ class Session:
         process = self.launch.progress.status["learners"][learner]["process"]
         at_s = round(time.monotonic() - self.launch.began_s, 2)
         self.faults.append(Fault(learner, KILL, at_s, at_s))
-        pid = int(process.partition("-")[0])  # see `join._process_name`
+        pid = int(process.partition("-")[0])  # see `assembly._process_name`
         os.kill(pid, signal.SIGKILL)
         self.launch.say(learner, "was killed on purpose (SIGKILL)")
 

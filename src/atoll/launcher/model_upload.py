@@ -29,7 +29,7 @@ from atoll.common.links.transport import TileUpload, Transport
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.interface import Body
 from atoll.launcher.earlier_model import open_tensors, read_note
-from atoll.learner.run_terms import FirstContact
+from atoll.learner.first_contact import FirstContact
 from atoll.tensors import Layout
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile

@@ -30,9 +30,10 @@ from atoll.core.explain import explain
 from atoll.errors import is_temporary
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.errors import JoinError
+from atoll.learner.first_contact import OTHER_INVITE, FirstContact
 from atoll.learner.local_model import LocalModel
 from atoll.learner.model_files import files_of
-from atoll.learner.run_terms import OTHER_INVITE, FirstContact, RunTerms
+from atoll.learner.run_terms import RunTerms
 from atoll.learner.scaled_steps import (
     rate_ceiling,
 )

@@ -28,7 +28,7 @@ from atoll.common.store.log import OtherRun
 from atoll.common.store.log.chain import Chain
 from atoll.common.store.log.identity import check_run
 from atoll.errors import is_temporary
-from atoll.learner.run_terms import FirstContact
+from atoll.learner.first_contact import FirstContact
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
 from atoll.tensors.published import Published

@@ -38,13 +38,13 @@ REST_STEPS = 16
 """Steps to wait before following another install, unless the last one was overwritten."""
 NUM_PIECES, VALUES_PER_PIECE = 4, 1024
 """How many slices of tensors are followed through an install, and about how many values of each."""
-FAR = 3.0
+MIN_INSTALL_TO_STEP_RATIO = 3.0
 """A value votes if the install moved it this many times as far as a step does."""
 MIN_VOTES, OVERWRITTEN_SHARE = 8, 0.8
-"""A tensor counts as overwritten if this share of its votes say so."""
-STRIKES = 3
+"""A tensor needs `MIN_VOTES` to be judged. It counts as overwritten if this share say so."""
+MAX_STRIKES = 3
 """The learner stops when a tensor was overwritten this many times in a row."""
-IDLE_CHECKS = 8
+MAX_IDLE_CHECKS = 8
 """The model counts as untrained if no value changed in this many checks in a row."""
 log = logging.getLogger("atoll.learner")
 
@@ -57,14 +57,11 @@ class _Followed:
 
     fragment: int
     pieces: Sequence[Slice]
-    before: list[Tensor]
-    """Before the install."""
-    installed: list[Tensor] = field(default_factory=list)
-    """After the install."""
-    stepped: list[Tensor] = field(default_factory=list)
-    """After the first step."""
-    start: list[Tensor] = field(default_factory=list)
-    """Before the second step. This equals `stepped`, unless there was another install between."""
+    before_install: list[Tensor]
+    after_install: list[Tensor] = field(default_factory=list)
+    after_step_1: list[Tensor] = field(default_factory=list)
+    before_step_2: list[Tensor] = field(default_factory=list)
+    """This equals `after_step_1`, unless there was another install in between."""
 
 
 class InstallCheck:
@@ -98,14 +95,14 @@ class InstallCheck:
         if followed is None and step >= self._follow_from_step:
             pieces = self._choose_pieces(fragment)
             if pieces:
-                followed = _Followed(fragment, pieces, before=self._sample(pieces))
+                followed = _Followed(fragment, pieces, before_install=self._sample(pieces))
         yield
         if followed is not None and followed.fragment == fragment:
             # This is the followed install, or another install of the same fragment. In that case,
             # sample again, so that its change isn't taken for a step's.
-            followed.start = self._sample(followed.pieces)
-            if not followed.stepped:
-                followed.installed = followed.start
+            followed.before_step_2 = self._sample(followed.pieces)
+            if not followed.after_step_1:
+                followed.after_install = followed.before_step_2
             self._followed = followed
 
     def stepped(self, step: int) -> None:
@@ -121,16 +118,16 @@ class InstallCheck:
         if self._access.refresh is not None:  # the tensors are copies, as of a JAX model's
             self._access.refresh(self._access.names_in([followed.fragment]))
         now = self._sample(followed.pieces)
-        if not followed.stepped:
-            followed.stepped = followed.start = now
+        if not followed.after_step_1:
+            followed.after_step_1 = followed.before_step_2 = now
             return
         self._votes.give(_count_votes(followed, now))
         self._followed = None
         self._follow_from_step = step + REST_STEPS
 
     def _choose_pieces(self, fragment: int) -> list[Slice]:
-        """Choose which slices of a fragment's parameters to follow: suspects first, or else random
-        ones.
+        """Choose which slices of a fragment's parameters to follow: those of suspects (tensors
+        with a strike), or else random ones.
         """
         pieces = [
             piece for piece in self._access.slices[fragment] if not piece.span.piece.is_buffer
@@ -144,15 +141,19 @@ class InstallCheck:
 
     @torch.no_grad()
     def _sample(self, pieces: Sequence[Slice]) -> list[Tensor]:
+        """Copy evenly spaced values of each piece, in fp32. The positions never change."""
         samples = []
         for piece in pieces:
             values = self._access.tensors[piece.name].flatten()[piece.start : piece.stop]
-            stride = len(values) // VALUES_PER_PIECE | 1  # odd, so that it visits every column
+            # `| 1` makes the stride odd. An even one could hit the same columns in every row.
+            stride = (len(values) // VALUES_PER_PIECE) | 1
             samples.append(values[::stride].to(self._access.device, torch.float32, copy=True))
         return samples
 
     def _check_overwritten(self, votes: Mapping[str, float]) -> None:
-        """Count a strike for each tensor whose install was overwritten. Raises at `STRIKES`."""
+        """Count a strike for each overwritten tensor in a result of `_count_votes`. Raises at
+        `MAX_STRIKES`.
+        """
         for name in [key.removesuffix(" votes") for key in votes if key.endswith(" votes")]:
             num_votes = votes[f"{name} votes"]
             if num_votes < MIN_VOTES:
@@ -162,23 +163,23 @@ class InstallCheck:
                 continue
             self._strikes[name] += 1
             self._follow_from_step = 0  # check the very next install
-            if self._strikes[name] >= STRIKES:
+            if self._strikes[name] >= MAX_STRIKES:
                 raise LearnerOverError(
-                    f"{name} returned to its old values right after each of {STRIKES} merges, so "
-                    "this site undoes the other sites' training. Something writes its own copy "
+                    f"{name} returned to its old values right after each of {MAX_STRIKES} merges, "
+                    "so this site undoes the other sites' training. Something writes its own copy "
                     "of the weights into the model, such as an optimizer with fp32 master weights. "
                     "Train the model's own parameters, or pass the copies as params=. "
                     "With JAX, continue with the parameters that step() returns"
                 )
 
     def _check_idle(self, votes: Mapping[str, float]) -> None:
-        """Warn or raise if the steps have changed no value in `IDLE_CHECKS` checks in a row."""
+        """Warn or raise if the steps changed no value in `MAX_IDLE_CHECKS` checks in a row."""
         if any(count for key, count in votes.items() if key.endswith(" changed")):
             self._num_idle = 0
             self._is_optimizer_idle = self._has_optimizer
             return
         self._num_idle += 1
-        if self._num_idle == IDLE_CHECKS:
+        if self._num_idle == MAX_IDLE_CHECKS:
             what = "the steps don't seem to change the model, so this site sends no training"
             if self._is_optimizer_idle:
                 raise LearnerOverError(
@@ -196,23 +197,30 @@ def _count_votes(followed: _Followed, now: Sequence[Tensor]) -> dict[str, Tensor
     `DeviceScalars` only carries flat groups of numbers.
     """
     counts = {}
-    samples = (followed.before, followed.installed, followed.stepped, followed.start, now)
-    for piece, before, installed, stepped, start, end in zip(
+    samples = (
+        followed.before_install,
+        followed.after_install,
+        followed.after_step_1,
+        followed.before_step_2,
+        now,
+    )
+    for piece, before, installed, stepped, before_step_2, after_step_2 in zip(
         followed.pieces, *samples, strict=True
     ):
-        step = (end - start).abs()  # the second step
+        second_step = (after_step_2 - before_step_2).abs()
         # After the first step: the distances from the values before and after the install.
         from_old = (stepped - before).abs()
         from_new = (stepped - installed).abs()
         # Estimate a step's size generously: the largest of this value's second step, the RMS of
         # all values' second steps, and this value's first step, from wherever that began.
-        rms_step = step.square().mean().sqrt()
+        rms_step = second_step.square().mean().sqrt()
         first_step = from_old.minimum(from_new)
-        usual_step = step.maximum(rms_step).maximum(first_step)
-        has_moved_far = (installed - before).abs() > FAR * usual_step
-        is_free = from_old + step > 0  # a clipped or pruned value stays exactly at its old value
+        usual_step = second_step.maximum(rms_step).maximum(first_step)
+        has_moved_far = (installed - before).abs() > MIN_INSTALL_TO_STEP_RATIO * usual_step
+        # A clipped or pruned value stays exactly at its old value.
+        is_free = from_old + second_step > 0
         votes = has_moved_far & is_free
         counts[f"{piece.name} votes"] = votes.sum()
         counts[f"{piece.name} overwritten"] = (votes & (from_old < from_new)).sum()
-        counts[f"{piece.name} changed"] = (from_new + step).count_nonzero()
+        counts[f"{piece.name} changed"] = (from_new + second_step).count_nonzero()
     return counts

@@ -3,6 +3,10 @@
 `join` sends them to the syncer, so that transformers, PEFT, diffusers or sentence-transformers can
 load what `atoll export` writes. No library is imported unless the model uses it. A model that none
 of them could load completely gets no files, so that its export doesn't look like one of theirs.
+
+`files_of` finds the library's model inside any wrappers, and has it write its files, without the
+weights, to a temporary folder. It also records the name and the subfolder under which the library
+would save each tensor, which may differ from the tensor's name in the run.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ from atoll.tensors.describe import describe, place_of
 
 _HALF_DTYPES: Mapping[torch.dtype, Dtype] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}
 _IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")
+"""Matches a folder in the Hub's cache, such as `.../models--Qwen--Qwen3-8B/snapshots/1a2b`."""
 
 _TEXT_SUFFIXES = (".json", ".txt", ".jinja")
 
@@ -63,13 +68,13 @@ def files_of(
     """
     dtypes = {name: _HALF_DTYPES.get(tensor.dtype, "float32") for name, tensor in tensors.items()}
     files = ModelFiles()
-    with _optional("its library's files, and only has the weights"):
+    with _warn_if_fails("its library's files, and only has the weights"):
         files = _library_files(model, tensors, tokenizer)
     return replace(files, dtypes=dtypes)
 
 
 @contextmanager
-def _optional(what: str) -> Iterator[None]:
+def _warn_if_fails(what: str) -> Iterator[None]:
     """Turn any error in this block into a warning that the export will lack `what`. Training
     doesn't need these files.
     """
@@ -90,7 +95,7 @@ def _library_files(
             return files  # the built-in model, which has no library
     # The library's model may be inside a wrapper, such as DDP or a LightningModule. If the wrapper
     # adds parameters of its own, the library couldn't load the whole export.
-    inner = next((module for module in modules if _can_save(module)), None)
+    inner = next((module for module in modules if _is_library_model(module)), None)
     if model is None or inner is None or _num_parameters(inner) < _num_parameters(model):
         return ModelFiles()
     saved = _save_without_weights(inner, tokenizer)
@@ -117,9 +122,9 @@ def _save_without_weights(model: Any, tokenizer: Any) -> _Saved:
         if _is_diffusers_model(model):
             states[""] = _save_diffusers_configs(model, out)
         else:
-            states[""] = _save_configs(model, out)
+            states[""] = _save_transformers_configs(model, out)
         if tokenizer is not None:
-            with _optional("the tokenizer"):
+            with _warn_if_fails("the tokenizer"):
                 tokenizer.save_pretrained(out)
         texts = {
             path.relative_to(out).as_posix(): path.read_text(encoding="utf-8")
@@ -157,8 +162,9 @@ def _acceptable_to_syncer(texts: Mapping[str, str]) -> dict[str, str]:
     """
     accepted: dict[str, str] = {}
     room_bytes = MODEL_FILES_BYTES * 3 // 4  # the rest is for the names of tensors
-    for name in sorted(texts, key=lambda name: len(texts[name]))[:MAX_FILES]:
-        with _optional(name):
+    smallest_first = sorted(texts, key=lambda name: len(texts[name]))
+    for name in smallest_first[:MAX_FILES]:
+        with _warn_if_fails(name):
             body = msgspec.json.encode(ModelFiles({name: texts[name]}))
             if len(body) > room_bytes:
                 raise ValueError("it is too large")
@@ -168,48 +174,48 @@ def _acceptable_to_syncer(texts: Mapping[str, str]) -> dict[str, str]:
     return accepted
 
 
-def _save_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
+def _save_transformers_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
     """Write the config files of a transformers or PEFT model to `out`. Returns the state dict that
     the library would save.
     """
-    stored = dict(model.state_dict(keep_vars=True))
+    state = dict(model.state_dict(keep_vars=True))
     if hasattr(model, "peft_config"):
         from peft import get_peft_model_state_dict
 
         is_wrapper = hasattr(model, "get_base_model")  # otherwise `add_adapter` was used
         adapter = model.active_adapter if is_wrapper else model.active_adapters()[0]
         model.peft_config[adapter].save_pretrained(out)
-        stored = get_peft_model_state_dict(model, stored, adapter, save_embedding_layers=False)
+        state = get_peft_model_state_dict(model, state, adapter, save_embedding_layers=False)
         if is_wrapper:
             model = model.get_base_model()
         else:  # use the names that the wrapper would have given
-            stored = {f"base_model.model.{name}": tensor for name, tensor in stored.items()}
+            state = {f"base_model.model.{name}": tensor for name, tensor in state.items()}
     if _is_a(model, "PreTrainedModel"):  # adapters too: the base config gives the number of labels
         # `fully_shard` has renamed the class, as to FSDPLlamaForCausalLM.
         model.config.architectures = [type(model).__name__.removeprefix("FSDP")]
         model.config.save_pretrained(out)
         if getattr(model, "generation_config", None) is not None:
             # `save_pretrained` refuses settings that older models have, such as an unused `top_p`.
-            with _optional("its settings for generating"):
+            with _warn_if_fails("its settings for generating"):
                 model.generation_config.to_json_file(out / "generation_config.json")
-    return stored
+    return state
 
 
 def _save_diffusers_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
     """Write the config files of a diffusers model to `out`. Returns the state dict that the library
     would save. A LoRA's names start with "unet" or "transformer", as a pipeline expects.
     """
-    stored = dict(model.state_dict(keep_vars=True))
+    state = dict(model.state_dict(keep_vars=True))
     (out / "config.json").write_text(model.to_json_string(), encoding="utf-8")
     if not hasattr(model, "peft_config"):
-        return stored
+        return state
     from peft import get_peft_model_state_dict
 
     adapter = next(iter(model.peft_config))
     model.peft_config[adapter].save_pretrained(out)
-    stored = get_peft_model_state_dict(model, stored, adapter, save_embedding_layers=False)
+    state = get_peft_model_state_dict(model, state, adapter, save_embedding_layers=False)
     part = "unet" if "UNet" in type(model).__name__ else "transformer"
-    return {f"{part}.{name}": tensor for name, tensor in stored.items()}
+    return {f"{part}.{name}": tensor for name, tensor in state.items()}
 
 
 def _save_sentence_layers(model: Any, out: Path) -> _StateByFolder:
@@ -217,21 +223,22 @@ def _save_sentence_layers(model: Any, out: Path) -> _StateByFolder:
     write all weights. Returns the state dict of each layer, by subfolder.
     """
     layers = []
-    stored: _StateByFolder = {}
+    states: _StateByFolder = {}
     for number, (name, layer) in enumerate(model.named_children()):
-        folder = f"{number}_{type(layer).__name__}" if number else ""
+        is_first = number == 0  # the transformer. The others go into folders such as "1_Pooling"
+        folder = "" if is_first else f"{number}_{type(layer).__name__}"
         (out / folder).mkdir(exist_ok=True)
         if hasattr(layer, "get_config_dict"):
-            file = "config.json" if number else "sentence_bert_config.json"
+            file = "sentence_bert_config.json" if is_first else "config.json"
             (out / folder / file).write_text(json.dumps(layer.get_config_dict()))
         layers.append({"idx": number, "name": name, "path": folder, "type": _class_of(layer)})
-        stored[folder] = dict(layer.state_dict(keep_vars=True))
+        states[folder] = dict(layer.state_dict(keep_vars=True))
     (out / "modules.json").write_text(json.dumps(layers, indent=2))
     keys = ("prompts", "default_prompt_name", "similarity_fn_name")
     settings = {key: getattr(model, key) for key in keys if hasattr(model, key)}
     settings |= getattr(model, "_get_model_config", dict)()  # newer versions have more
     (out / "config_sentence_transformers.json").write_text(json.dumps(settings, indent=2))
-    return stored
+    return states
 
 
 def _hub_name(name_or_path: str) -> str:
@@ -242,7 +249,7 @@ def _hub_name(name_or_path: str) -> str:
     return name_or_path if is_hub_name(name_or_path) and not Path(name_or_path).exists() else ""
 
 
-def _can_save(module: nn.Module) -> bool:
+def _is_library_model(module: nn.Module) -> bool:
     # Go by class: wrappers forward attributes such as `config` to the model that they wrap.
     is_transformer = _is_a(module, "PreTrainedModel") or _is_a(module, "PeftModel")
     return is_transformer or _is_diffusers_model(module) or _is_sentence_model(module)
@@ -270,16 +277,3 @@ def _is_a(module: nn.Module, name: str) -> bool:
 
 def _num_parameters(module: nn.Module) -> int:
     return sum(1 for _ in module.parameters())
-
-
-def was_loaded_by_name(model: nn.Module | None) -> bool:
-    """Whether transformers has loaded weights from a hub into this model, or into a part of it.
-
-    A folder proves nothing: pretraining scripts often save their random weights, and load them.
-    """
-    for part in modules_of(model):
-        name = vars(part).get("name_or_path")
-        if name and not Path(name).exists():
-            # A model that was only built from a named config has the name too, but not this flag.
-            return any(hasattr(parameter, "_is_hf_initialized") for parameter in part.parameters())
-    return False

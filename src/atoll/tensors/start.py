@@ -5,7 +5,7 @@ The defaults depend on this. A new model is merged with the `lifted` rule
 learning rate (docs/decisions/dividing-the-work.md). The first of these that applies decides:
 
     1. `[run] start`
-    2. the first site has loaded its model by name, from a hub (`learner/join.py`)
+    2. the first site has loaded its model by name, from a hub (`learner/pretrained.py`)
     3. most of its values are frozen. Only a site can count those, and it tells the syncer
     4. the norm layers: every library starts their weights at 1 or 0, and training moves them
 

@@ -17,7 +17,7 @@ from atoll.common.links.control_link import ControlLink
 from atoll.common.links.endpoint import Destination, Endpoint, endpoint_of
 from atoll.common.protocol.addresses import Address
 from atoll.core import events as ev
-from atoll.learner.run_terms import FirstContact
+from atoll.learner.first_contact import FirstContact
 from learner.scripted_syncer import ScriptedSyncer
 
 LIMIT_S = 20.0

@@ -45,9 +45,9 @@ from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.log.reader import read_run
 from atoll.common.watcher import UnreachableError, ask_to_revoke, fetch_status
 from atoll.learner.errors import JoinError, LearnerOverError
+from atoll.learner.first_contact import FirstContact
 from atoll.learner.follower import follow_run
 from atoll.learner.learner import Learner
-from atoll.learner.run_terms import FirstContact
 from atoll.learner.site_options import SiteOptions
 from atoll.syncer import allowance
 from atoll.syncer.api import handlers, mailbox, mailbox_sender

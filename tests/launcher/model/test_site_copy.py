@@ -14,8 +14,9 @@ from atoll.common.protocol.model_files import ModelFiles
 from atoll.launcher.model.parameters import NotPublishedError
 from atoll.launcher.model.site_copy import from_site_copy
 from atoll.learner.distributed.division import Box, Division
+from atoll.learner.distributed.portion_files import portion_of
 from atoll.learner.distributed.saved_shard import SavedShard, ShardDescription, about_shard
-from atoll.learner.distributed.shard import ModelShard, portion_of
+from atoll.learner.distributed.shard import ModelShard
 from atoll.tensors import Layout, kernels
 from atoll.tensors.flat import gather
 from atoll.tensors.published import TileUpdate, Version

@@ -15,7 +15,8 @@ from torch import Tensor
 
 from atoll.learner.distributed import shard
 from atoll.learner.distributed.division import Box, Division, Slice
-from atoll.learner.distributed.shard import ModelShard, NotFiniteError, portion_of, put_together
+from atoll.learner.distributed.portion_files import portion_of, put_together
+from atoll.learner.distributed.shard import ModelShard, NotFiniteError
 from atoll.tensors import Layout, TensorSpec, kernels
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.kernels import Kernels

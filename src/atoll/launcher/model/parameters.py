@@ -44,8 +44,8 @@ from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING, INITIAL
 from atoll.launcher.config.run_file import read_run_file
 from atoll.launcher.config.run_folder import RunFolder, invite_at, store_of
+from atoll.learner.first_contact import OTHER_INVITE, FirstContact
 from atoll.learner.follower import Follower, follow_run
-from atoll.learner.run_terms import OTHER_INVITE, FirstContact
 from atoll.syncer.model_files import load_model_files
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout

@@ -68,7 +68,7 @@ class WatchedSampler:
 
     def __iter__(self) -> Iterator[Any]:
         if self.loader.num_workers or is_stream(self.loader):
-            from atoll.learner.join import forget_common_seed
+            from atoll.learner.seeding import forget_common_seed
 
             forget_common_seed()  # workers and streams are about to copy the random state
         self.is_exhausted = False

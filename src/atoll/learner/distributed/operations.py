@@ -47,16 +47,10 @@ from atoll.core.ids import PseudoGradientId
 from atoll.learner.distributed.devices import HOST, on_stream, wait_for
 from atoll.learner.distributed.division import Portion
 from atoll.learner.distributed.model_access import FragmentBuffer, FragmentCopy, ModelAccess
+from atoll.learner.distributed.portion_files import Encoded, by_block, portion_of, put_together
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import SavedShard
-from atoll.learner.distributed.shard import (
-    Encoded,
-    ModelShard,
-    NotFiniteError,
-    by_block,
-    portion_of,
-    put_together,
-)
+from atoll.learner.distributed.shard import ModelShard, NotFiniteError
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile

@@ -1,4 +1,4 @@
-"""Builds a process's `Operations` while the learner joins (`learner/join.py`).
+"""Builds a process's `Operations` while the learner joins (`learner/assembly.py`).
 
 This divides the model among the processes, checks that the machines have enough memory and disk
 space, and allocates the memory for cuts and installs, so that a site fails now and not in the

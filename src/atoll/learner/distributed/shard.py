@@ -38,13 +38,14 @@ from torch import Tensor
 from atoll.core.arithmetic import round_up
 from atoll.learner.distributed.devices import HOST
 from atoll.learner.distributed.division import Placed, Portion, Slice
+from atoll.learner.distributed.portion_files import Encoded
 from atoll.tensors.codecs import decode_range, encode_range
 from atoll.tensors.kernels import Kernels, change_of
 from atoll.tensors.published import TileUpdate
 from atoll.tensors.raw_bytes import private_floats
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile, sum_of_bits
-from atoll.tensors.tiles import ALIGN, Tile
+from atoll.tensors.tiles import ALIGN
 
 WINDOW_NUMEL = 1 << 20
 """The most values in one kernel call: few enough for the CPU's cache, and enough to make the Python
@@ -53,15 +54,6 @@ overhead negligible."""
 Staging = Mapping[Slice, Tensor]
 """Flat memory for each slice of a fragment, in the dtype of its tensor, on any device."""
 Dtypes = Mapping[str, torch.dtype]
-
-
-class Encoded(NamedTuple):
-    """One process's portion of a pseudo-gradient."""
-
-    file: TileFile
-    """All blocks of the portion, encoded."""
-    shared: Tensor
-    """Unencoded copies of the blocks that may have other owners too (`Portion.shared`)."""
 
 
 class NotFiniteError(ValueError):
@@ -73,8 +65,10 @@ class _Overlap:
     """The values that a slice and a window have in common, and their indices in each."""
 
     part: Slice
+    """Atoll's slice of a tensor. The two other fields are Python slices or index tensors."""
     in_slice: slice
     in_window: slice | Tensor
+    """A tensor of indices if other processes' values lie in between."""
 
 
 class _Window(NamedTuple):
@@ -102,30 +96,34 @@ class ModelShard:
         sizes = [[portion.size for portion in of_fragment] for of_fragment in portions]
         self.values = [private_floats(sum(size)) for size in sizes]
         """Each fragment's portions, one after the other."""
-        self._values = [
+        self._values_by_portion = [
             flat.split_with_sizes(of_fragment)
             for flat, of_fragment in zip(self.values, sizes, strict=True)
         ]
+        """Views of `values`, indexed by fragment and then by portion, like `portions`."""
         self._windows = [
             [_windows_of(portion, dtypes) for portion in of_fragment] for of_fragment in portions
         ]
 
     def _portions_of(self, fragment: int) -> Iterator[tuple[Portion, Tensor, list[_Window]]]:
-        lists = self.portions[fragment], self._values[fragment], self._windows[fragment]
+        lists = self.portions[fragment], self._values_by_portion[fragment], self._windows[fragment]
         return zip(*lists, strict=True)
 
     def encode(self, fragment: int, copied: Staging | None, codec: Codec | None) -> list[Encoded]:
         """Encode this process's portions of a fragment. Raises NotFiniteError.
 
-        `copied` is a copy of the model's values. With a `codec`, this encodes their difference from
-        the shard, which is a pseudo-gradient. Without a codec, it encodes the values themselves,
-        losslessly. If `copied` is None, the shard's own values take its place.
+        `copied` is a copy of the model's values. If it is None, the shard's values take its place.
+
+            codec   tile         what is encoded
+            given   parameters   the difference from the shard, which is the pseudo-gradient
+            given   buffers      the values, in fp32
+            None    either       the values, losslessly
         """
         found = []
         for portion, values, windows in self._portions_of(fragment):
             is_bf16 = all(window.dtype == torch.bfloat16 for window in windows)
-            exact: Codec = "bf16" if is_bf16 else "fp32"
-            file = TileFile.empty(portion.tile.codec(codec) if codec else exact, portion.size)
+            lossless: Codec = "bf16" if is_bf16 else "fp32"
+            file = TileFile.empty(portion.tile.codec(codec) if codec else lossless, portion.size)
             shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
             for window in windows:
                 published, start = values[window.at], window.at.start
@@ -134,7 +132,7 @@ class ModelShard:
                     # A pseudo-gradient of parameters: encode the change.
                     self._kernels.cut_(model, published, file, start)
                     if len(shared):  # rare, so recompute the change that the kernel discards
-                        _keep_shared(portion, start, change_of(model, published), shared)
+                        _copy_shared_blocks(portion, start, change_of(model, published), shared)
                 else:
                     # A lossless copy, or a pseudo-gradient of module buffers: encode the values.
                     if codec is not None:
@@ -143,7 +141,7 @@ class ModelShard:
                         model = torch.where(model == published.to(model.dtype), published, model)
                     own = _only_own(window, model)
                     encode_range(file.codec, own, file.arrays, start)
-                    _keep_shared(portion, start, own, shared)
+                    _copy_shared_blocks(portion, start, own, shared)
             if not file.is_finite():
                 name = _name_of_non_finite(portion, copied)
                 raise NotFiniteError(f"{name} has infinite or NaN values")
@@ -162,19 +160,20 @@ class ModelShard:
         """Decode an install into `out`. With `keeps`, the result has to be added to the model's
         parameters. Otherwise it replaces them. The shard doesn't change.
 
-        `updates` has an item for each portion. So has `accepted`, this learner's pseudo-gradient
-        that the new version contains with the factor `scale`, unless it is empty.
+        `updates` has an item for each portion: the new version is its full copy, or else the shard,
+        plus its increments. `accepted` is this learner's pseudo-gradient, also by portion, which
+        the new version contains with the factor `scale`. It is empty if there is none.
         """
         for number, (portion, values, windows) in enumerate(self._portions_of(fragment)):
             full, increments = updates[number]
-            adds = keeps and not portion.tile.is_buffer
+            is_added = keeps and not portion.tile.is_buffer
             terms = [(increment, 1.0) for increment in increments]
-            if adds and accepted:
+            if is_added and accepted:
                 terms.append((accepted[number], -scale))
             for window in windows:
                 at, published = window.at, values[window.at]
                 base = published if full is None else _decoded(full, at)
-                subtracted = published if adds else None
+                subtracted = published if is_added else None
                 with _scattering(window, out) as target:
                     # target = rounded(base + the weighted terms) - rounded(subtracted)
                     self._kernels.install_(target, base, terms, at.start, subtracted)
@@ -185,7 +184,7 @@ class ModelShard:
 
         This empties `updates`, so that a downloaded full copy is freed as the shard fills up.
         """
-        total = 0
+        checksum = 0
         for _, values, windows in self._portions_of(fragment):
             full, increments = updates.pop(0)
             for at, _, overlaps in windows:
@@ -193,8 +192,8 @@ class ModelShard:
                 if full is not None:
                     window.copy_(_decoded(full, at))
                 self._kernels.add_(window, [(increment, 1.0) for increment in increments], at.start)
-                total += sum(sum_of_bits(window[overlap.in_window]) for overlap in overlaps)
-        return total % 2**32
+                checksum += sum(sum_of_bits(window[overlap.in_window]) for overlap in overlaps)
+        return checksum % 2**32
 
     def slices(self, fragment: int) -> Iterator[tuple[Slice, Tensor]]:
         """Yield each slice of a fragment with its published values. Don't write to them."""
@@ -204,56 +203,15 @@ class ModelShard:
                 yield placed.slice, found if placed.mask is None else found[placed.mask]
 
 
-def portion_of(file: TileFile, portion: Portion) -> TileFile:
-    """Extract a portion's blocks from the file of a whole tile."""
-    if portion.size == file.size:
-        return file
-    found = TileFile.empty(file.codec, portion.size)
-    for target, source in zip(by_block(found), by_block(file), strict=True):
-        target.copy_(source[portion.blocks])
-    return found
-
-
-def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> TileFile:
-    """Assemble a tile's file from the encoded portions of all its owners."""
-    files = [encoded.file for _, encoded in portions]
-    if len(files) == 1:
-        return files[0]
-    # In a lossless copy, one process may have only bf16 tensors, and another also fp32 ones.
-    is_mixed = any(file.codec != files[0].codec for file in files)
-    whole = TileFile.empty("fp32" if is_mixed else files[0].codec, tile.size)
-    for (portion, _), file in zip(portions, files, strict=True):
-        _put(whole, portion.blocks, TileFile.of("fp32", file.values()) if is_mixed else file)
-    # A block with several owners now has only one owner's values. Rebuild each such block from
-    # the unencoded copies, and encode it here.
-    numbers = torch.arange(tile.size // ALIGN, device=HOST)
-    shared = torch.cat([numbers[portion.blocks][portion.shared] for portion, _ in portions])
-    if len(shared):
-        blocks, inverse = torch.unique(shared, return_inverse=True)
-        # Each value has one owner, and the others sent 0. Adding the bits also keeps a -0.
-        bits = torch.cat([encoded.shared for _, encoded in portions]).view(torch.int32)
-        values = bits.new_zeros(len(blocks), ALIGN).index_add_(0, inverse, bits)
-        _put(whole, blocks, TileFile.of(whole.codec, values.view(torch.float32).flatten()))
-    return whole
-
-
-def _put(whole: TileFile, blocks: Tensor | slice, file: TileFile) -> None:
-    """Copy all blocks of `file` to the indices `blocks` of `whole`."""
-    for target, source in zip(by_block(whole), by_block(file), strict=True):
-        target[blocks] = source
-
-
-def by_block(file: TileFile) -> list[Tensor]:
-    """Views of a file's scales and codes, with a row for each block."""
-    return [array.view(file.size // ALIGN, -1) for array in file.arrays]
-
-
 def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
-    """Divide a portion into windows. Large slices are split, and small slices share a window."""
+    """Divide a portion into windows. Large slices are split, and small slices share a window.
+
+    Windows begin and end at block edges. Slices at 0-100 and 100-300 share the window 0-512.
+    """
     windows: list[_Window] = []
     for placed in portion.placed:
         dtype = dtypes[placed.slice.name]
-        for start, stop in _bounds(placed):
+        for start, stop in _window_sized_ranges(placed):
             end = round_up(stop, ALIGN)
             last = windows[-1] if windows else None
             if last is None or last.dtype != dtype or end - last.at.start > WINDOW_NUMEL:
@@ -276,7 +234,7 @@ def _overlap_of(placed: Placed, start: int, stop: int, window_start: int) -> _Ov
     return _Overlap(placed.slice, slice(num_before, num_before + len(indices)), indices)
 
 
-def _bounds(placed: Placed) -> Iterator[tuple[int, int]]:
+def _window_sized_ranges(placed: Placed) -> Iterator[tuple[int, int]]:
     """Split a slice's range in its portion into ranges that each fit into one window."""
     stop = placed.at + placed.numel
     for start in range(placed.at // ALIGN * ALIGN, stop, WINDOW_NUMEL):
@@ -319,9 +277,11 @@ def _only_own(window: _Window, values: Tensor) -> Tensor:
     return own
 
 
-def _keep_shared(portion: Portion, start: int, values: Tensor, shared: Tensor) -> None:
-    """Copy the blocks that have several owners from a window's values to `shared`."""
-    blocks = portion.shared - start // ALIGN
+def _copy_shared_blocks(portion: Portion, start: int, values: Tensor, shared: Tensor) -> None:
+    """Copy the blocks that have several owners from a window's values to `shared`, which has a row
+    for each of `portion.shared`. `start` is where the window begins in the portion.
+    """
+    blocks = portion.shared - start // ALIGN  # counted from the window's first block
     inside = (blocks >= 0) & (blocks < len(values) // ALIGN)
     shared[inside] = values.view(-1, ALIGN)[blocks[inside]].float()
 

@@ -10,6 +10,12 @@ old, no process waits longer than it already does for the training loop's collec
 
 The run's progress and the decision to stop come from the same statuses, so all processes agree on
 them too.
+
+When no steps are being taken, the processes keep crossing boundaries, in one of two ways:
+
+    wait, rest     each process tests a condition, which has to give the same answer in all of them
+    cross_until    only the first process tests it, and tells the others with `RankStatus.stop`.
+                   Joining, leaving and the final install use this: they depend on the driver
 """
 
 from __future__ import annotations
@@ -41,7 +47,9 @@ PAUSE_S = 0.01
 HASTY_STOP_S = 0.1
 """How long to wait for a background thread if the other processes may be gone."""
 RUNNING, ENDED, FAILED, CRASHED = range(4)
-"""The values of `RankStatus.end`. `CRASHED` means that one of Atoll's threads has raised."""
+"""The values of `RankStatus.end`. `FAILED` means that the driver stopped with an error, such as a
+refusal, and `CRASHED` that one of Atoll's threads has raised.
+"""
 _PROGRESS = msgspec.json.Decoder(RunProgress)
 
 
@@ -80,7 +88,7 @@ class Together:
         """How many operations have been carried out, in total."""
         self._num_steps = 0
         """How many steps this process's optimizer has taken."""
-        self._out_of_step = ""
+        self._out_of_step_error = ""
         """The error message, once the processes were seen at different optimizer steps."""
         self._raise_at_step = 0
         """The step after which every process raises that error."""
@@ -120,10 +128,11 @@ class Together:
         done: Sequence[Operation] = ()
         if statuses:
             self._apply_statuses(statuses)
-            num_done = min(status.num_ready for status in statuses)
-            if num_done > self._num_done:
-                done = self.operations.carry_out(num_done - self._num_done)
-                self._num_done = num_done
+            # Both counts are totals since the start, so their difference is what is new.
+            num_ready_everywhere = min(status.num_ready for status in statuses)
+            if num_ready_everywhere > self._num_done:
+                done = self.operations.carry_out(num_ready_everywhere - self._num_done)
+                self._num_done = num_ready_everywhere
         # Take the status first, so that it can't yet contain the syncer's answer to this report.
         status = self._own_status(report, is_closing, stop)
         if self.driver is not None:
@@ -137,7 +146,7 @@ class Together:
         while True:
             stop = self.driver is not None and should_stop(self.driver)
             self.cross(report, is_closing=is_closing, stop=stop)
-            if self.channel.cause is not None:
+            if self.channel.cause is not None:  # a thread has crashed, in some process
                 return
             # The first process may have asked to stop an earlier call, before it began to close.
             first = self._statuses[0] if self._statuses else None
@@ -160,14 +169,16 @@ class Together:
         self.wait(report, is_over, math.inf)
 
     def wait_until_joined(self, limit_s: float) -> str:
-        """Install versions until every fragment is present. Returns the reason on failure. This
-        also starts the `Lifeline`, which notices dead processes.
+        """Install versions until every fragment is present. Returns the reason on failure.
+
+        `limit_s` limits the time without progress, not the total time. This also starts the
+        `Lifeline`, which notices dead processes.
         """
 
         def should_stop(driver: LearnerDriver) -> bool:
-            of_driver = driver.channel
-            is_late = time.monotonic() > driver.moved_s() + limit_s
-            return of_driver.joined or of_driver.over is not None or is_late
+            last_progress_s = driver.moved_s()
+            is_stalled = time.monotonic() > last_progress_s + limit_s
+            return driver.channel.joined or driver.channel.over is not None or is_stalled
 
         self._lifeline.start()
         self.cross_until(StepReport(), should_stop, is_closing=False)
@@ -181,7 +192,6 @@ class Together:
         def should_stop(driver: LearnerDriver) -> bool:
             """Ask the driver to leave once all loops have ended, and then wait for it."""
             nonlocal until_s
-            channel = driver.channel
             are_all_closing = bool(self._statuses) and all(
                 status.is_closing for status in self._statuses
             )
@@ -189,7 +199,7 @@ class Together:
                 left_s = min(limit_s, self.leaves_within_s)
                 until_s = time.monotonic() + left_s
                 driver.tell(replace(leave, limit_s=left_s))
-            is_over = channel.over is not None and self.operations.is_idle
+            is_over = driver.channel.over is not None and self.operations.is_idle
             return is_over or time.monotonic() > until_s
 
         # While the run goes on, another process may never end its loop, so don't wait long for it.
@@ -224,21 +234,23 @@ class Together:
         channel, first = self.channel, statuses[0]
         # All processes have to be at the same step. Otherwise their parameters differ.
         num_steps = [status.num_steps for status in statuses if not status.is_closing]
-        if len(set(num_steps)) > 1 and not self._out_of_step:
-            self._out_of_step = (
+        if len(set(num_steps)) > 1 and not self._out_of_step_error:
+            self._out_of_step_error = (
                 f"this site's processes are out of step (optimizer steps taken: {num_steps}): "
                 f"{EVERY_PROCESS}"
             )
+            # The process that is furthest ahead only sees these statuses after its next step.
             self._raise_at_step = max(num_steps) + 1
         self._raise_if_out_of_step()
         self.tokens = sum(status.tokens for status in statuses)
         self.leaves_within_s = min(status.leaves_within_s for status in statuses)
         self.now_s = first.now_s
         channel.joined, channel.incarnation = first.joined, first.incarnation
-        channel.progress = _PROGRESS.decode(first.progress.rstrip(b"\0"))
+        channel.progress = _PROGRESS.decode(first.progress.rstrip(b"\0"))  # padded to a fixed size
         for rank, status in enumerate(statuses):
             if status.end == CRASHED:
                 channel.cause = channel.cause or LinkError(f"in process {rank}: {status.text}")
+        # `text` is why the syncer is unreachable while running, and later why the learner ended.
         if first.end == RUNNING:
             channel.trouble = first.text
         elif first.end != CRASHED:
@@ -247,10 +259,11 @@ class Together:
 
     def _raise_if_out_of_step(self) -> None:
         """Raise after the same step in every process, so that none of them hangs."""
-        if self._out_of_step and self._num_steps >= self._raise_at_step:
-            raise LearnerOverError(self._out_of_step)
+        if self._out_of_step_error and self._num_steps >= self._raise_at_step:
+            raise LearnerOverError(self._out_of_step_error)
 
     def _own_status(self, report: StepReport, is_closing: bool, stop: bool) -> RankStatus:
+        """What this process tells the others. `_apply_statuses` reads it at the next boundary."""
         num_ready = self._num_done + len(self.operations.ready)
         own = self._local_channel
         cause, over = own.cause, own.over

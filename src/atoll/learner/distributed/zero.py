@@ -11,6 +11,9 @@ In DeepSpeed's names, *hp* (high precision) is the fp32 copy, *lp* (low precisio
 own parameter, and a *fragment* is one process's range of a parameter
 (not one of Atoll's fragments).
 
+`engine_of` finds DeepSpeed's engine. `ZeroWeights` then stands in for the model's tensors, and
+`ZeroSteps` for its optimizer.
+
 DeepSpeed's public functions for this gather or copy whole tensors, so this file uses some of its
 internal attributes. `tests/learner/distributed/test_zero.py` checks them against the real package.
 """
@@ -47,23 +50,25 @@ ZeRO.
 
 def set_accumulation(engine: Any, accumulation: int) -> None:
     """Change an engine's gradient accumulation. The engine has its own value, from its config."""
-    one_batch = engine.train_batch_size() // engine.gradient_accumulation_steps()
-    engine.set_train_batch_size(one_batch * accumulation)
+    samples_per_micro_step = engine.train_batch_size() // engine.gradient_accumulation_steps()
+    engine.set_train_batch_size(samples_per_micro_step * accumulation)
 
 
 def engine_of(parameters: Iterable[Tensor]) -> Any:
     """The DeepSpeed engine whose optimizer has its own copy of these parameters, or None. Raises
     JoinError if Atoll can't merge that copy.
     """
-    kind = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
-    if kind is None:
+    # Don't import DeepSpeed: if the script hasn't, there is no engine.
+    engine_class = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
+    if engine_class is None:
         return None
     # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
     # These needn't refer to their engine, but every engine refers to its class, so search from
     # there. `gc.get_objects()` would crash any other thread that is building a tuple.
     addresses = set(map(place_of, parameters))
-    referrers = gc.get_referrers(*_with_subclasses(kind))
-    for engine in [referrer for referrer in referrers if issubclass(type(referrer), kind)]:
+    referrers = gc.get_referrers(*_with_subclasses(engine_class))
+    engines = [referrer for referrer in referrers if issubclass(type(referrer), engine_class)]
+    for engine in engines:
         if not addresses.isdisjoint(map(place_of, engine.parameters())):
             why = _why_unsupported(engine)
             if why:
@@ -137,20 +142,22 @@ class ZeroWeights(Weights):
         return fp32_range
 
     def box(self, name: str) -> Box:
-        """Which range of the flattened tensor this process has."""
+        """Which range of the flattened tensor this process has, as a one-dimensional `Box`."""
         if name not in self._trained:
             return super().box(name)
         parameter = self._trained[name]
-        whole = torch.Size(shape_of(parameter)).numel()
+        total_numel = torch.Size(shape_of(parameter)).numel()
         mapping = getattr(parameter, "_hp_mapping", None)
-        if self._is_stage_3:  # equal ranges by rank, padded beyond the tensor's end
+        if self._is_stage_3:
+            # Equal ranges by rank, padded beyond the tensor's end: 10 values in 4 processes have
+            # `ds_numel` 3, and the real lengths 3, 3, 3 and 1.
             numel = parameter.ds_tensor.ds_numel
-            start = min(whole, numel * dist.get_rank(parameter.ds_process_group))
+            start = min(total_numel, numel * dist.get_rank(parameter.ds_process_group))
         elif mapping is not None:
             start, numel = mapping.lp_fragment_address.start, mapping.lp_fragment_address.numel
         else:
             start, numel = 0, 0  # other processes have all of this parameter
-        return Box(whole=(whole,), start=(start,), shape=(min(numel, whole - start),))
+        return Box(whole=(total_numel,), start=(start,), shape=(min(numel, total_numel - start),))
 
     def update_model(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
         """Copy these tensors from the fp32 copy into the model. This runs collectives, so all
@@ -181,9 +188,10 @@ class ZeroWeights(Weights):
         for name, parameter in trained.items():
             values = self[name]
             parameter.ds_tensor.detach()[: len(values)].copy_(values)
-        small = optimizer.persistent_parameters  # these always stay gathered, so gather them again
-        if small:
-            small[0].all_gather(small)
+        # Small parameters always stay gathered, so gather them again. One call does the whole list.
+        persistent = optimizer.persistent_parameters
+        if persistent:
+            persistent[0].all_gather(persistent)
         optimizer.invalidate_secondary_tensor()  # ZeRO++ keeps a second copy on each machine
 
 

@@ -29,7 +29,7 @@ from atoll.core.ids import PseudoGradient
 from atoll.core.plans import Plan
 from atoll.core.received import Received
 from atoll.core.scaling import LEARNING_RATE_METRIC
-from atoll.learner.model_files import was_loaded_by_name
+from atoll.learner.pretrained import was_loaded_by_name
 from atoll.learner.scaled_steps import (
     ScaledSteps,
     kind_of_training,

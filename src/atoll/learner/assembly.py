@@ -1,0 +1,185 @@
+"""Builds the parts of a `LearnerRuntime`. `join_with` calls the public functions in this order.
+
+All processes of a site call them together, because some exchange values between the processes.
+They share these arguments:
+
+    ranks    the communication between the site's processes
+    local    the script's model and optimizers
+    run      what the syncer has said: the run's name, its settings (`terms`) and the model's layout
+    name     the site's name
+    plan     the site's job with its share of it; None if the script has stated no job
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+
+import torch
+import torch.distributed as dist
+from torch.utils.hooks import RemovableHandle
+
+from atoll.common.protocol import site
+from atoll.core.events import JoinAsked
+from atoll.core.plans import Plan
+from atoll.learner.agreement import AgreedRun
+from atoll.learner.channel import Channel
+from atoll.learner.data import DataGroup
+from atoll.learner.distributed.one_process import OneProcess
+from atoll.learner.distributed.ranks import Alone, Ranks
+from atoll.learner.distributed.saved_shard import ShardDescription
+from atoll.learner.distributed.setup import operations_for, saved_versions
+from atoll.learner.distributed.together import Together
+from atoll.learner.driver import LearnerDriver
+from atoll.learner.local_model import LocalModel
+from atoll.learner.pretrained import kind_of_start
+from atoll.learner.runtime import Membership
+from atoll.learner.scaled_steps import (
+    ScaledSteps,
+    kind_of_training,
+)
+from atoll.learner.site_options import SiteOptions
+from atoll.learner.spot_checks import SpotChecks
+
+MAX_PROCESS_NAME_LENGTH = 200
+"""The protocol's limit on the length of a process name, in characters."""
+
+
+def make_processes(
+    ranks: Ranks | Alone,
+    local: LocalModel,
+    run: AgreedRun,
+    name: str,
+    options: SiteOptions,
+    plan: Plan | None,
+) -> OneProcess | Together:
+    """Create the object that copies and installs fragments in this process. On rank 0, also create
+    the driver, and queue its request to join.
+    """
+    channel = Channel()
+    folder = None
+    if options.checkpoint is not None:
+        folder = options.checkpoint / f"{name}.{ranks.rank}.model"
+    operations = operations_for(
+        ranks, run.layout, ranks.agreed(local.weights), channel, run.run_id, folder
+    )
+    # The versions in this site's checkpoint of the model, from before a restart.
+    saved = saved_versions(ranks, operations)
+    operations.saved.description = ShardDescription(
+        run=run.name,
+        run_id=run.run_id,
+        rank=ranks.rank,
+        num_processes=ranks.size,
+        boxes=dict(operations.model.division.boxes[ranks.rank]),
+        layout=run.layout.to_dict(),
+        files=run.files,
+    )
+    start = kind_of_start(ranks, local, run, operations.model.tensors)
+    driver = None
+    if run.endpoint is not None:  # only on rank 0
+        process = _process_name(operations.model.device, ranks.size)
+        is_reinforcement = run.terms.job.training == "reinforcement"
+        training = kind_of_training(start, local.optimizers, plan, is_reinforcement)
+        driver = LearnerDriver(run.endpoint, run.terms, options, operations, channel)
+        driver.newest.update(saved)  # so that only the changes since then are downloaded
+        # Starting a site by hand resumes a suspended run. Under `atoll up` it doesn't, because the
+        # site may only be starting late.
+        driver.tell(
+            JoinAsked(
+                process,
+                plan,
+                may_use_own=not saved,
+                training=training,
+                resumes=not site.is_under_up(),
+            )
+        )
+    if isinstance(ranks, Alone):
+        assert driver is not None, "the first process talks to the syncer"
+        return OneProcess(operations, driver)
+    return Together(ranks, operations, channel, driver)
+
+
+def make_spot_checks(
+    ranks: Ranks | Alone, local: LocalModel, name: str, processes: OneProcess | Together
+) -> SpotChecks:
+    """Set up the checks that the loop trains the same tensors that Atoll merges."""
+    access = processes.operations.model
+    # With `params`, or with ZeRO, the merged tensors aren't the model's own parameters.
+    model = local.model if local.params is None and not local.engine else None
+    # ZeRO's optimizer holds flat copies of many tensors, which can't be matched to the merged ones.
+    optimizers = () if local.engine else local.optimizers
+    spot_checks = ranks.agreed(lambda: SpotChecks(name, access, model, optimizers, local.frozen()))
+    access.installing = spot_checks.installing
+    return spot_checks
+
+
+def make_membership(
+    ranks: Ranks | Alone, run: AgreedRun, name: str, options: SiteOptions, plan: Plan | None
+) -> Membership:
+    """Collect the facts about this learner that stay fixed while it is in the run."""
+    data_group = _data_group(ranks, options.same_data)
+    # The upper limit on the learning rate only applies to Adam.
+    has_ceiling = plan is not None and plan.job.optimizer == "adam"
+    ceiling = run.rate_ceiling if has_ceiling else inf
+    return Membership(
+        name=name,
+        run=run.name,
+        terms=run.terms,
+        leave_s=options.leave_s,
+        data_group=data_group,
+        plan=plan,
+        rate_ceiling=ceiling,
+    )
+
+
+def make_scaled_steps(local: LocalModel, run: AgreedRun, channel: Channel) -> list[ScaledSteps]:
+    """For each optimizer, the object that scales its learning rate as the syncer asks."""
+    return [
+        ScaledSteps(optimizer, lambda: channel.progress.scaling, run.rate_ceiling)
+        for optimizer in local.optimizers
+    ]
+
+
+def hook_optimizers(
+    optimizers: Sequence[torch.optim.Optimizer],
+    processes: OneProcess | Together,
+    spot_checks: SpotChecks,
+    scaled: Sequence[ScaledSteps],
+) -> list[RemovableHandle]:
+    """Register all hooks that a learner needs. It removes them when it closes."""
+    access = processes.operations.model
+    hooks = []
+    with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
+        if optimizers and isinstance(processes, Together):
+            hooks.append(processes.count_steps_of(optimizers[-1]))
+        for optimizer in optimizers:
+            hooks.append(optimizer.register_step_pre_hook(access.before_writing))
+            hooks.append(optimizer.register_step_post_hook(spot_checks.optimizer_stepped))
+        for steps in scaled:
+            hooks += steps.hook()
+        # Every step now waits for copies of the parameters, so those may overlap with training.
+        access.overlaps = bool(optimizers)
+    return hooks
+
+
+def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> DataGroup:
+    """Which part of the data this process trains on. Only one process per part counts tokens."""
+    peers = [ranks.rank] if same_data is None else dist.get_process_group_ranks(same_data)
+    leader = min(peers)  # a group is identified by its lowest rank
+    leaders = sorted(set(ranks.exchange(leader)))
+    return DataGroup(
+        group=leaders.index(leader), num_groups=len(leaders), counts_tokens=leader == ranks.rank
+    )
+
+
+def _process_name(device: torch.device, num_devices: int) -> str:
+    """A unique name for this process, which also tells people where it runs."""
+    get_name = getattr(getattr(torch, device.type, None), "get_device_name", None)
+    hardware = device.type if get_name is None else get_name(device)
+    count = f"{num_devices} x " if num_devices > 1 else ""
+    unique_id = f"{os.getpid()}-{uuid.uuid4().hex[:12]}"
+    return f"{unique_id} on {socket.gethostname()}, {count}{hardware}"[:MAX_PROCESS_NAME_LENGTH]
