@@ -143,7 +143,7 @@ def main() -> None:
         add(f"{name}, one half as fast", task, loops(2, 2, least_rows))
         add(f"{name}, smallest slices", task, loops(2, 1, least_rows), 2 * least_rows)
         add(f"{name}, restarted", task, restarted)
-        with patch("atoll.core.workload.loop_seats.learning_rate_limit", lambda *_: NO_LIMIT):
+        with patch("atoll.core.workload.loop_orders.learning_rate_limit", lambda *_: NO_LIMIT):
             add(f"{name}, restarted, at its own rate", task, restarted)
         add(f"{name}, speeds of 4:1", task, loops(2, 4))
         with (

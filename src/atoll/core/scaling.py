@@ -47,7 +47,7 @@ class Scaling(NamedTuple):
     """Adam's beta1 is raised to this power."""
     learning_rate_limit: float = NO_LIMIT
     """The schedule's learning rate is capped at this, before `rate_factor` applies
-    (`workload/loop_seats.py`)."""
+    (`workload/loop_orders.py`)."""
     beta2_power: float = 1.0
     """Adam's beta2 is raised to this power, see `scaled_beta2`."""
 

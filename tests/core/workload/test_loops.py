@@ -19,7 +19,7 @@ from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
 from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
 from atoll.core.workload.dealing import LoaderState
-from atoll.core.workload.loop_seats import IS_LATE
+from atoll.core.workload.loop_orders import IS_LATE
 from atoll.core.workload.slicer import Slicer
 from atoll.core.workload.slices import slices_for
 from atoll.simulator.payload import Payload

@@ -29,7 +29,7 @@ from atoll.core.workload import (
     extent,
     late_data,
     ledger,
-    loop_seats,
+    loop_orders,
     loops,
     progress,
     share_status,
@@ -150,7 +150,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     )
     count = ledger.count(state.workload, settings, run)
     loop_warnings = [
-        loop_seats.warning_for(state.workload, run, member) for member in state.trusted()
+        loop_orders.warning_for(state.workload, run, member) for member in state.trusted()
     ]
     return {
         "run": run.run,

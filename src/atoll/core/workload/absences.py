@@ -26,7 +26,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, GAVE_UP, INITIAL, RETIRED, TRAINING
-from atoll.core.workload import loop_seats, loop_steps, shares
+from atoll.core.workload import loop_orders, loop_steps, shares
 from atoll.core.workload.seats import LoopEnd
 from atoll.core.workload.state import WorkloadState
 
@@ -109,7 +109,7 @@ def record_command(
             fields = {"sites": " ".join(sites)}
             if has_own_data:
                 fields["has_own_data"] = "yes"
-            if left_stopped := loop_seats.sites_to_leave_stopped(state, settings, run, sites):
+            if left_stopped := loop_orders.sites_to_leave_stopped(state, settings, run, sites):
                 fields["spare"] = " ".join(left_stopped)
             out.record("listed", fields, Reason("listed", "the sites are starting"), wait=False)
         case ev.Finished(name, steps):

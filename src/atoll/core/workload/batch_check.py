@@ -37,12 +37,12 @@ def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejecti
         return None
     if state.loops.have_overlapped:  # slices of a batch that is too small overlap on purpose
         return None
-    twin = _compare(state, member)
-    if twin is None or run.allow_duplicate_work or state.view.phase in (FINISHING, ENDED):
+    duplicate = _compare(state, member)
+    if duplicate is None or run.allow_duplicate_work or state.view.phase in (FINISHING, ENDED):
         return None
-    newer = max(member, twin, key=lambda each: each.incarnation)
-    is_early = _is_first_comparison(state, member, twin)
-    reason = Reason.of("same_batches", problems.SameBatches(*sorted([member.name, twin.name])))
+    newer = max(member, duplicate, key=lambda each: each.incarnation)  # the later to have joined
+    is_early = _is_first_comparison(state, member, duplicate)
+    reason = Reason.of("same_batches", problems.SameBatches(*sorted([member.name, duplicate.name])))
     # The founders are the sites with which the run began. A latecomer only stops itself.
     return Rejection(newer.name, reason, stops_all=is_early and newer.name in state.length.founders)
 
@@ -67,6 +67,7 @@ def _store_checksum(state: WorkloadState, member: MemberView) -> bool:
     # A site that lost its connection and rejoined first reports batches from before. The run has
     # given those to other sites since, so equal checksums would be no mistake.
     is_from_before_rejoining = member.report.steps_before > 0 and not checksums
+    # An empty checksum marks the window as seen, and is never compared.
     checksums[received.window] = "" if is_from_before_rejoining else received.checksum
     return not is_from_before_rejoining
 
@@ -85,14 +86,14 @@ def _compare(state: WorkloadState, member: MemberView) -> MemberView | None:
     return None
 
 
-def _is_first_comparison(state: WorkloadState, member: MemberView, twin: MemberView) -> bool:
+def _is_first_comparison(state: WorkloadState, member: MemberView, duplicate: MemberView) -> bool:
     """Whether no comparison has passed yet, and so little is trained that a restart is cheap."""
     if state.num_compared:
         return False
     if state.is_in_first_half:
         return True
     # A very short run may be more than half done by its first comparison.
-    is_first_window = len(_checksums_of(state, member)) == len(_checksums_of(state, twin)) == 1
+    is_first_window = len(_checksums_of(state, member)) == len(_checksums_of(state, duplicate)) == 1
     has_any_restarted = any(site.earlier_tokens for site in state.sites.values())
     return is_first_window and not has_any_restarted
 

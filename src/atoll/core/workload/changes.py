@@ -68,7 +68,9 @@ class SiteChanges:
     """What Atoll changes at one site, from its plan and from what the run has told it."""
 
     plan: Plan | None
+    """None if the site joined without stating a job."""
     run: RunProgress
+    """The syncer's latest orders for this site."""
     num_sites: int
     received: Received = NOTHING
     """What the site's model was seen to receive."""
@@ -76,7 +78,7 @@ class SiteChanges:
     def by_subject(self) -> dict[str, str]:
         """The text of each line by its subject, such as "batch". Empty lines are left out."""
         plan = self.plan
-        if plan is None:  # the site joined without stating a job
+        if plan is None:
             is_scaled = self.run.scaling.rate_factor != 1
             sentences = {"lr": self._learning_rate(Plan())} if is_scaled else {}
         else:
@@ -134,7 +136,9 @@ class SiteChanges:
             steps = f"the last {run.budget - run.skipped:,} of {steps}"
         if self.num_sites == 1:
             return steps if run.skipped else f"all of {steps}"
-        own_steps = round((1 - run.skipped / run.budget) / run.step_share / self.num_sites)
+        # `step_share` is the fraction of the run that one of this site's steps does.
+        fraction_left = 1 - run.skipped / run.budget
+        own_steps = round(fraction_left / run.step_share / self.num_sites)
         each = f"if the {self.num_sites} sites do equal shares"
         return f"about {own_steps:,} at each site for {steps}, {each}"
 
@@ -149,7 +153,7 @@ class SiteChanges:
         text = f"{factor:g} times the config's"
         configured = plan.job.learning_rate  # the peak of the schedule; 0 if unknown
         peak = scaled_learning_rate(configured, factor, plan.remarks.rate_ceiling or math.inf)
-        if peak == configured < configured * factor:
+        if peak == configured < configured * factor:  # the ceiling allows no higher peak
             text += " while the schedule is low. "
             text += f"Its peak of {configured:.3g} is too high to raise"
         elif configured:
@@ -186,7 +190,7 @@ class SiteChanges:
 
 def lines_of(sites: Mapping[str, SiteChanges]) -> list[str]:
     """The lines for all these sites, merged. A line names its sites unless it applies to all."""
-    names: dict[str, dict[str, list[str]]] = {}
+    names: dict[str, dict[str, list[str]]] = {}  # the sites' names, by subject and then by text
     for name, changes in sites.items():
         for subject, text in changes.by_subject().items():
             names.setdefault(subject, {}).setdefault(text, []).append(name)

@@ -63,6 +63,7 @@ class LoaderState:
     leases: Leases | None = None
     """Where the site gets its leases; None if this loader isn't read by leases."""
     is_sliced: bool = False
+    """Whether the site takes a slice of every batch."""
     epoch: int = 0
     """The epoch of the shared order that the latest lease belongs to."""
 
@@ -74,7 +75,10 @@ class LoaderState:
         """
 
     def own_epoch(self, first: int = 0) -> Iterator[Any]:
-        """The next epoch in this site's own order, without its `first` batches."""
+        """The next epoch in this site's own order, without its `first` batches.
+
+        The epoch begins at batch `start` and wraps around: with 5 batches, for example 3 4 0 1 2.
+        """
         epoch, start = next(self._own_epochs), self.start
         whole = chain(self.own.between(epoch, start, math.inf), self.own.between(epoch, 0, start))
         return islice(whole, first, None)
@@ -96,9 +100,9 @@ class LoaderState:
         while True:
             positions = self.leases.take_lease(math.ceil(self.batch_samples))
             if positions:
-                self.epoch, first = divmod(positions.start, self.leases.num_samples)
-                first_batch = math.ceil(first / self.batch_samples)
-                stop_batch = math.ceil((first + len(positions)) / self.batch_samples)
+                self.epoch, first_sample = divmod(positions.start, self.leases.num_samples)
+                first_batch = math.ceil(first_sample / self.batch_samples)
+                stop_batch = math.ceil((first_sample + len(positions)) / self.batch_samples)
                 yield from self.common.between(self.epoch, first_batch, stop_batch)
                 continue
             # There is no lease, as when the syncer is unreachable. Take one batch in the site's own

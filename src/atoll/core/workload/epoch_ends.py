@@ -48,14 +48,17 @@ class Epochs:
         self._accumulation = assignment.accumulation
         epoch_steps = math.ceil(job.data.num_batches / assignment.accumulation)
         self._num_epochs = job.epochs or assignment.steps / max(1, epoch_steps)
-        is_own = job.ends_itself or has_own_epochs
-        self._may_follow = assignment.reading == "leased" and epoch_steps > 0 and not is_own
+        """The epochs in the whole job. It may be a fraction."""
+        keeps_own_epochs = job.ends_itself or has_own_epochs
+        self._may_follow = (
+            assignment.reading == "leased" and epoch_steps > 0 and not keeps_own_epochs
+        )
         """Whether this site's epochs can follow the run's, as far as its own job says."""
-        self._end = 1
+        self._target_epochs = 1
         """The run's epoch count at which the site's current epoch ends."""
-        self._num_batches = 0
+        self._num_begun = 0
         """How many batches of this epoch the trainer has begun."""
-        self._length = 0
+        self._cut_length = 0
         """The batches in this epoch if it is cut short; otherwise 0."""
         self._has_stepped = False
         """Whether the trainer has taken a step in this epoch."""
@@ -74,27 +77,28 @@ class Epochs:
     @property
     def is_last_batch(self) -> bool:
         """Whether the batch that was begun last ends an epoch early."""
-        return 0 < self._length == self._num_batches
+        return 0 < self._cut_length == self._num_begun
 
     def begin(self) -> None:
         """Call this before the loader draws the first batch of an epoch."""
         if self._has_stepped:  # otherwise the trainer has only peeked, and begins the same epoch
-            self._end += 1
-        self._end = max(self._end, int(self.now or 0) + 1)  # a slow site skips epochs
-        self._num_batches = self._length = 0
+            self._target_epochs += 1
+        # A slow site skips the epochs that the run has already finished.
+        self._target_epochs = max(self._target_epochs, int(self.now or 0) + 1)
+        self._num_begun = self._cut_length = 0
         self._has_stepped = False
 
     def ends_after(self, num_drawn: int) -> bool:
         """Whether the epoch ends after `num_drawn` batches."""
         completes_step = num_drawn % self._accumulation == 0
-        is_last_epoch = self._end >= self._num_epochs - ROUNDING
-        if completes_step and not is_last_epoch and (self.now or 0) >= self._end:
-            self._length = num_drawn
-        return self._length == num_drawn
+        is_last_epoch = self._target_epochs >= self._num_epochs - ROUNDING
+        if completes_step and not is_last_epoch and (self.now or 0) >= self._target_epochs:
+            self._cut_length = num_drawn
+        return self._cut_length == num_drawn
 
     def begin_batch(self) -> None:
         """Call this when the trainer begins to train on a batch."""
-        self._num_batches += 1
+        self._num_begun += 1
 
     def stepped(self, progress: float) -> None:
         """Call this after each step, with the run's progress from 0 to 1."""

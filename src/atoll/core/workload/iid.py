@@ -21,7 +21,7 @@ from itertools import pairwise
 
 MIN_COSINES, MAX_COSINES = 16, 96
 """Only a site's first merges with others are judged: with 8 fragments, rounds 2 to 12."""
-OPPOSED = -0.02
+OPPOSED_COSINE = -0.02
 """Updates oppose each other below this mean cosine. With IID data it starts high and falls to 0."""
 LAG_STEPS = 3
 """A slow site installs only a few fragments per step, so its model is about this many steps old."""
@@ -30,13 +30,13 @@ MARGINS = {4: 0.4, 16: 0.1}
 
 A few losses reveal a large gap quickly, and more losses reveal a small gap.
 """
-KEPT = max(MARGINS) + LAG_STEPS
+NUM_KEPT_LOSSES = max(MARGINS) + LAG_STEPS
 """How many losses `Signs` keeps."""
 RECENT = 32
 """How many losses `RecentLosses` keeps."""
 WATCHED_SHARE = 0.2
-"""A site's losses are judged for this fraction of the run, and at least its first `KEPT` losses."""
-SURE = 4.0
+"""A site's losses are judged for this fraction of the run, but at least until `Signs` is full."""
+MIN_STANDARD_ERRORS = 4.0
 """A sign has to exceed its standard error this many times, since it is tested again and again."""
 
 
@@ -49,6 +49,7 @@ class Signs:
     cosines: list[float] = field(default_factory=list)
     """For each merge, the cosine between this site's update and the other sites' updates."""
     num_losses: int = 0
+    """How many losses the site has reported in all."""
     losses: list[float] = field(default_factory=list)
     """The site's latest losses."""
     lowest: list[float] = field(default_factory=list)
@@ -63,31 +64,31 @@ class Signs:
         """Add a loss. A repeated value is ignored: it means that the loop reported no new loss."""
         if loss not in self.losses[-1:]:
             self.num_losses += 1
-            self.losses = [*self.losses, loss][-KEPT:]
-            self.lowest = [*self.lowest, lowest][-KEPT:]
+            self.losses = [*self.losses, loss][-NUM_KEPT_LOSSES:]
+            self.lowest = [*self.lowest, lowest][-NUM_KEPT_LOSSES:]
 
     def opposes(self, cosine: float) -> bool:
         """Add a merge's cosine. Returns whether this site's updates oppose the other sites'."""
         if len(self.cosines) >= MAX_COSINES:
             return False
         self.cosines.append(cosine)
-        limit = min(OPPOSED, -SURE * noise_of(self.cosines) / math.sqrt(len(self.cosines)))
+        limit = min(OPPOSED_COSINE, -_chance_limit(noise_of(self.cosines), len(self.cosines)))
         return len(self.cosines) >= MIN_COSINES and mean_of(self.cosines) < limit
 
-    def is_far_above(self, lowest: Signs, spent: int, length: int) -> bool:
-        """Whether this site's loss is far above the loss of the `lowest` site.
+    def is_far_above(self, best: Signs, merged: int, length: int) -> bool:
+        """Whether this site's loss is far above that of `best`, the site with the lowest loss.
 
-        `spent` is how much of the run's `length` is merged.
+        `merged` is how much of the run's `length` is in the model.
         """
-        if self.num_losses > KEPT and spent > self.joined_at + WATCHED_SHARE * length:
-            return False
+        if self.num_losses > NUM_KEPT_LOSSES and merged > self.joined_at + WATCHED_SHARE * length:
+            return False  # the site is no longer watched
         # A slow site may lag, so compare each loss with the lowest loss `LAG_STEPS` reports ago.
         # The first reports have no earlier value, and use the first.
-        before = self.lowest[:1] * LAG_STEPS + self.lowest
-        gaps = [own - low for own, low in zip(self.losses, before, strict=False) if low < math.inf]
-        noise = max(noise_of(self.losses), noise_of(lowest.losses))
+        lagged = self.lowest[:1] * LAG_STEPS + self.lowest
+        gaps = [own - low for own, low in zip(self.losses, lagged, strict=False) if low < math.inf]
+        noise = max(noise_of(self.losses), noise_of(best.losses))
         for count, margin in MARGINS.items():
-            allowed = margin * (1 + abs(lowest.loss)) + SURE * noise / math.sqrt(count)
+            allowed = margin * (1 + abs(best.loss)) + _chance_limit(noise, count)
             if len(gaps) >= count and mean_of(gaps[-count:]) > allowed:
                 return True
         return False
@@ -108,6 +109,14 @@ class RecentLosses:
     def recent(self) -> float:
         """The mean of the last eight losses; 0 until there are four."""
         return mean_of(self.losses[-8:]) if len(self.losses) >= min(MARGINS) else 0.0
+
+
+def _chance_limit(noise: float, count: int) -> float:
+    """How far chance may move the mean of `count` values whose standard deviation is `noise`.
+
+    With a noise of 0.1 and 16 values, the standard error is 0.025, and the limit is 0.1.
+    """
+    return MIN_STANDARD_ERRORS * noise / math.sqrt(count)
 
 
 def mean_of(values: list[float]) -> float:

@@ -32,12 +32,12 @@ from atoll.core.workload import (
     loop_conflicts,
     loop_seats,
     merges,
+    roles,
     share_status,
     shares,
 )
 from atoll.core.workload.datasets import identify
 from atoll.core.workload.leases import lease_size
-from atoll.core.workload.length import Situation
 from atoll.core.workload.state import WorkloadState
 
 NO_LENGTH = Reason.of("no_length", problems.NoLength())
@@ -50,10 +50,13 @@ class Before:
     plan: Plan | None
     """The site's plan in its previous life."""
     length: int
+    """How much the run had to train (`Length.total`)."""
     had_shares: bool
     """Whether work was weighted by the datasets' shares (`shares.py`)."""
     is_new_site: bool
+    """Whether no site of this name had ever joined."""
     is_new_process: bool
+    """Whether the site's script has been started or restarted, and hasn't only reconnected."""
 
 
 def why_no_length(state: WorkloadState, run: RunSettings, report: LearnerReport) -> Reason | None:
@@ -76,12 +79,12 @@ def admit(
     fields = {"training": report.training} if report.training else {}
     if plan is not None:
         fields |= plan.to_record()
-    if name in view.guests:
+    if name in view.guests:  # an untrusted site has no say in the length or the data
         return fields
     # Ignore sites that are away: they may be about to restart with new data too.
     away = {*view.roster.names(AWAY)} - view.joining().keys()
-    others = {who: own for who, own in _other_plans(state, name).items() if who not in away}
-    reason = state.length.why_undeclared(name, plan or NO_PLAN, others, run)
+    others = {who: theirs for who, theirs in _other_plans(state, name).items() if who not in away}
+    reason = roles.why_undeclared(state.length, name, plan or NO_PLAN, others, run)
     reason = reason or loop_conflicts.why_incompatible(name, plan or NO_PLAN, others, run)
     if reason is None:
         return fields | _decisions_for(state, settings, run, name, plan)
@@ -93,13 +96,14 @@ def admit(
 def with_dataset(state: WorkloadState, name: str, plan: Plan, data_rule: str) -> Plan:
     """A trusted site's plan with its `dataset` filled in."""
     view = state.view
+    # These sites have been admitted, but the records of their joins aren't applied yet.
     joining = {other: Plan.from_record(fields) for other, fields in view.joining().items()}
     plans = {other: site.plan for other, site in state.sites.items()} | joining
     finished = [other for other, site in state.sites.items() if site.has_finished]
     here = [member.name for member in view.trusted()]
     expected = {*here, *joining, *state.listed, *finished} - {name}
     # The joining site's own earlier plan comes first, so that it keeps its dataset if it can.
-    known = {other: own for other in (name, *plans) if (own := plans.get(other))}
+    known = {who: theirs for who in (name, *plans) if (theirs := plans.get(who))}
     rule = state.length.rule_with(data_rule)
     new_id = f"{name} {view.incarnation}"
     return replace(plan, dataset=identify(plan.job.data, known, rule, expected, new_id))
@@ -124,11 +128,12 @@ def _is_founding(
     founders = {*length.founders, *view.joining()}
     if not founders:
         return True
-    if name in founders and not view.trained and view.phase != ENDED:
+    trained_tokens = view.trained
+    if name in founders and not trained_tokens and view.phase != ENDED:
         return True  # a founder has restarted before anything was trained
     if len(founders) >= settings.M or view.phase == ENDED:
         return False
-    # For `max_away_s`, the run keeps half of its length for such sites (`late_data.py`).
+    # For `max_away_s`, the run keeps half of its length for late founders (`late_data.py`).
     is_waiting = view.phase == INITIAL or view.now_s < length.founded_s + run.max_away_s
     return is_waiting and state.is_in_first_half
 
@@ -137,19 +142,21 @@ def _decisions_for(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, name: str, plan: Plan | None
 ) -> Fields:
     """The record's fields for what a trusted site changes in the length and the data's division."""
-    now = Situation(
+    situation = roles.Situation(
         is_founding=_is_founding(state, settings, run, name),
         has_ended=state.view.phase == ENDED,
         others=_other_plans(state, name),
         before=state.sites[name].plan if name in state.sites else None,
     )
-    fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
+    role = roles.role_of(state.length, name, plan, situation, run)
+    fields = {"role": role, "data": run.data_rule}
     if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
         # The sites divide a stream. If this site is an extra one, it starts after what was read.
-        positions = [member.report.received.stream_position for member in state.view.trusted()]
-        fields["furthest_row"] = str(max([0, *positions, *state.seats.rows.values()]))
+        reported = [member.report.received.stream_position for member in state.view.trusted()]
+        logged = state.seats.rows.values()
+        fields["furthest_row"] = str(max([0, *reported, *logged]))
     if plan is not None and plan.assignment.reading == "leased":
-        fields |= _lease_fields(state, settings, run, plan, now.others.values())
+        fields |= _lease_fields(state, settings, run, plan, situation.others.values())
     return fields
 
 
@@ -163,11 +170,11 @@ def _lease_fields(
     """The record's fields that offer this site's dataset for leasing (`leases.py`)."""
     if run.data_rule == "own" and not plan.dataset.is_verified:
         return {}  # no other site can be shown to have this data
-    job, assignment, leased = plan.job, plan.assignment, state.leases
+    job, assignment, book = plan.job, plan.assignment, state.leases
     step_size = math.ceil(job.data.samples_in_batch(job.replicas) * assignment.accumulation)
     fields = {"lease_items": str(lease_size(job.data.num_rows, step_size, settings.M))}
-    # `leased.data` is the ID of the dataset that the run has been leasing out, if any.
-    is_old_data_unused = bool(leased.data) and not any(map(leased.is_for, [plan, *others]))
+    old_dataset_id = book.data  # of the dataset that the run has been leasing out, if any
+    is_old_data_unused = bool(old_dataset_id) and not any(map(book.is_for, [plan, *others]))
     if is_old_data_unused and not state.length.adds_up and run.data_rule != "own":
         fields["replaces_data"] = "yes"  # the user has changed or fixed the dataset
     if run.share_skipped:  # the earlier run has read the first samples

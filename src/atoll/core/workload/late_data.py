@@ -87,6 +87,7 @@ def _looks_iid(state: WorkloadState, known: list[str]) -> bool:
     """Whether the data of two sites is known, and no fingerprint suggests that any data differs."""
     sites = expected_sites(state)
     examined = [name for name, site in sites.items() if site.fingerprint or name in known]
+    # A site without a fingerprint has "", so a mix of sites with and without one doesn't pass.
     return len(examined) > 1 and len({site.fingerprint for site in sites.values()}) == 1
 
 
@@ -100,7 +101,8 @@ def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
     counted: dict[str, float] = {}  # the merged work that has counted, by dataset
     for name, site in sites.items():
         key = data_key(name, site, run)
-        counted[key] = counted.get(key, 0.0) + site.counted * length.size_of(site.step_size)
+        counted_steps = site.counted
+        counted[key] = counted.get(key, 0.0) + counted_steps * length.size_of(site.step_size)
     all_counted = math.fsum(counted.values())
     stays_in_training = state.view.phase == TRAINING and not state.view.proposed  # no next phase
     if not stays_in_training or not all_counted or length.ends_with_loops(run):
@@ -110,5 +112,6 @@ def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
         return length.extra
     # With equal shares and work of 200 and 50, 100 is balanced. The other 150 is added.
     balanced = min(amount / shares[key] for key, amount in counted.items())
-    ahead = round(state.view.spent * (1 - balanced / all_counted))
-    return ahead if ahead > length.extra + NEGLIGIBLE * length.total(run) else length.extra
+    merged = state.view.spent
+    surplus = round(merged * (1 - balanced / all_counted))
+    return surplus if surplus > length.extra + NEGLIGIBLE * length.total(run) else length.extra

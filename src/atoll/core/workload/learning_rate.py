@@ -34,7 +34,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
-from atoll.core.workload import extent, loop_seats, loops, shares, slices
+from atoll.core.workload import extent, loop_orders, loops, shares, slices
 from atoll.core.workload.state import WorkloadState
 
 MOST_SITES = 8
@@ -49,7 +49,7 @@ def update(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, out: Recorder
 ) -> None:
     """Compute the run's factor for whole batches again, and notify all sites if it has changed."""
-    state.scaled_s = state.view.now_s
+    state.scaled_s = state.view.now_s  # the next call is due `EVERY_S` after this
     if state.view.phase not in (INITIAL, TRAINING):
         return
     state.extent = extent.expected(state, settings, run)  # sent with the factor, to warn if short
@@ -88,7 +88,7 @@ def of_member(
     return Scaling(
         rate_factor=factor,
         momentum_power=beta1_power,
-        learning_rate_limit=loop_seats.learning_rate_limit(state, settings, run, member),
+        learning_rate_limit=loop_orders.learning_rate_limit(state, settings, run, member),
         beta2_power=beta2_power,
     )
 
@@ -134,7 +134,7 @@ def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
 
 def _effective_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
     """M: the number of equal sites that would average their work as much. Guests don't count."""
-    if shares.sites_with_shares(state, run):
+    if shares.sites_with_shares(state, run):  # merges weight the datasets' shares, and not tokens
         return 1 / shares.step_weight(state, settings, run)
     # A site that is evaluating still counts. A site that can't keep up with its downloads doesn't.
     members = [
@@ -146,9 +146,10 @@ def _effective_sites(state: WorkloadState, settings: ProtocolSettings, run: RunS
     speeds = [
         member.tokens_per_s for member in members if member.tokens and member.step and member.step_s
     ]
-    # A site that is about to take its first steps counts like the average site.
+    # A site that has no step time yet, and no old versions left to download, is about to take its
+    # first steps. It counts like the average site.
     starting = [member for member in members if not member.step_s and not member.report.backlog]
-    usual = math.fsum(speeds) / len(speeds) if speeds else 1.0
-    speeds += [usual] * len(starting)
-    whole = math.fsum(speeds)
-    return 1 / math.fsum((speed / whole) ** 2 for speed in speeds) if speeds else 1.0
+    mean_speed = math.fsum(speeds) / len(speeds) if speeds else 1.0
+    speeds += [mean_speed] * len(starting)
+    total_speed = math.fsum(speeds)
+    return 1 / math.fsum((speed / total_speed) ** 2 for speed in speeds) if speeds else 1.0

@@ -47,7 +47,10 @@ MOST_BATCHES = 64
 
 
 def lease_size(num_samples: int, step_samples: int, num_sites: int) -> int:
-    """How many samples a block should have: a whole number of steps."""
+    """How many samples a block should have: a whole number of steps.
+
+    For 12,288 samples, 8 samples in a step and 4 sites, a block is 6 steps, or 48 samples.
+    """
     num_steps = num_samples // (step_samples * num_sites * LEASES_PER_SITE)
     return step_samples * min(MOST_STEPS, max(FEWEST_STEPS, num_steps))
 
@@ -57,10 +60,12 @@ class Lease:
     """Consecutive blocks that one life holds: `num_blocks` of them, starting at `block`."""
 
     number: int
+    """Identifies the lease. Numbers count up over all sites, in the order of the grants."""
     block: int
     is_saved: bool = False
     """Whether the grant is on disk. The site only hears of the lease then."""
     is_begun: bool = False
+    """Whether the site has begun to read it. Until then it is in reserve."""
     used_at_step: float = NEVER
     """The step at which the site moved on to a later lease; `NEVER` (infinity) until it has."""
     num_blocks: int = 1
@@ -88,14 +93,13 @@ class LeaseBook:
     by_life: dict[int, list[Lease]] = field(default_factory=dict)
     """The leases that aren't done, by the number of the life that holds them."""
     next_number: int = 1
+    """The number that the next lease gets."""
     repeats: int = 0
     """The samples in blocks that were returned after a site had begun them."""
 
     def is_for(self, plan: Plan | None) -> bool:
-        """Whether a site with this plan can read these leases. Any can, for a run file's
-        dataset.
-        """
-        if not self.data:
+        """Whether a site with this plan can read these leases."""
+        if not self.data:  # any site can read a dataset that the run file names
             return self.items > 0
         if plan is None or plan.assignment.reading != "leased":
             return False
@@ -162,10 +166,14 @@ class LeaseBook:
         return self._hold(life, Lease(self.next_number, blocks.start, num_blocks=len(blocks)))
 
     def _group_of(self, block: int, num_blocks: int) -> range:
-        """The aligned group of `num_blocks` that contains `block`, cut off at the epoch's end."""
+        """The aligned group of `num_blocks` that contains `block`, cut off at the epoch's end.
+
+        With 5 blocks in an epoch, the groups of 2 are: 0-1, 2-3, 4, and then 5-6, 7-8, 9.
+        """
         in_epoch = block % self.blocks_per_epoch
         first = block - in_epoch % num_blocks
-        return range(first, min(first + num_blocks, block - in_epoch + self.blocks_per_epoch))
+        next_epoch_start = block - in_epoch + self.blocks_per_epoch
+        return range(first, min(first + num_blocks, next_epoch_start))
 
     def saved(self, number: int, life: int, blocks: range) -> None:
         """Note that a grant is on disk. After a restart of the syncer, this also restores it."""

@@ -107,6 +107,8 @@ class Count:
     def _without_surplus(self, total: float, by_dataset: Iterable[float]) -> float:
         """How much of the `total` work was due. Work beyond a dataset's due goes to the pool, and
         work beyond the pool is left out.
+
+        If two datasets are due 100 each and the pool 20, then work of 150 and 60 gives 180.
         """
         on_datasets = self._done_on_datasets(by_dataset)
         return on_datasets + max(0.0, min(total - on_datasets, self._pool_due))
@@ -208,6 +210,7 @@ def _count_loops(
     """The count for a run of plain loops. `kind` says how the loops divide the work."""
 
     def due(number: int) -> float:
+        """All the work of this seat. With "sliced" and "duplicate", any seat gives the run's."""
         return loops.due_of(state, settings, run, number)
 
     taken = tuple(sorted(state.seats.taken))
@@ -237,7 +240,7 @@ def _count_loops(
 def is_enough(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, *, is_final: bool
 ) -> bool:
-    """Whether the run has at least `ENOUGH` of all that is due, or its trainers stopped early.
+    """Whether the run has `ENOUGH` (95%) of all that is due, or its trainers stopped early.
 
     If `is_final`, only merged work counts. Otherwise work that is expected to be merged counts too.
     """

@@ -3,7 +3,8 @@
 A run file may give a length. Otherwise the run is as long as its *founders'* jobs would be on one
 machine. The founders are the first M trusted sites, if they join while the run waits for them. The
 job that reads the most samples wins. Each joining site gets a *role*, which says what it does to
-the length. With M = 2, and 40 steps in every config:
+the length. `roles.py` chooses it, and `apply_join` applies it. With M = 2 expected sites, and 40
+steps in every config:
 
     who joins   samples in a step   its role   the run's length
     a           8                   founds     320 samples
@@ -19,7 +20,7 @@ with the setting `data` or with commands that name different data. With three ep
     b           deserts.jsonl       400       founds       3,600
     c           reefs.jsonl         800       follows      3,600   the same data counts once
     d           moors.jsonl         100       adds         3,900
-    e           reefs.jsonl         799       is refused           see `why_undeclared`
+    e           reefs.jsonl         799       is refused           see `roles.py`
 
 The run stops a trainer when the length is trained. A *plain loop* ends by itself instead, and its
 length is only a guess until then (`loops.py`).
@@ -31,15 +32,11 @@ log has amounts in it. Users are shown steps of the largest founder's config (`i
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from atoll.core import problems
 from atoll.core.arithmetic import total
-from atoll.core.job import Job
 from atoll.core.plans import Plan
-from atoll.core.reasons import Reason
 from atoll.core.settings import LARGEST_BUDGET, RunSettings
 
 DataRule = Literal["auto", "own", "same"]
@@ -50,18 +47,6 @@ the epochs of a new dataset, or leaves it alone.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Situation:
-    """What `Length.role_of` has to know about the rest of the run when a trusted site joins."""
-
-    is_founding: bool
-    has_ended: bool
-    others: Mapping[str, Plan]
-    """The plans of the other trusted sites that are training, or are only away for now."""
-    before: Plan | None
-    """The site's plan when it last joined; None if it is new, or stated no job."""
-
-
 @dataclass(slots=True)
 class Length:
     """A run's length. Only log records change it. The field names are stored in snapshots."""
@@ -69,6 +54,7 @@ class Length:
     plans: dict[str, Plan] = field(default_factory=dict)
     """The plans that determine the length, by site."""
     founders: list[str] = field(default_factory=list)
+    """The names of the sites that joined with the role `FOUNDS`."""
     founded_s: float = 0.0
     """When the last founder joined, or training began if that was later."""
     data: DataRule = "auto"
@@ -91,6 +77,11 @@ class Length:
     """Whether the length comes from plain loops alone, and from no trainer."""
 
     # ------------------------------------------------------------ how long the run is
+    #
+    #     _asked   the run file's length, or else `planned`    1,000
+    #     skipped  trained before this run began                 400
+    #     extra    added for late non-IID data                    50
+    #     total    what this run trains                          650
 
     @property
     def adds_up(self) -> bool:
@@ -117,7 +108,8 @@ class Length:
         asked = self._asked(run)
         if run.done_before or run.budget:  # the run file says how much an earlier run has done
             return int(run.share_skipped * asked)
-        return max(0, min(self.resumed, asked - 1))  # a checkpoint. A length of 0 would be unknown
+        # The run begins from a checkpoint. Leave at least 1 to train: a total of 0 means unknown.
+        return max(0, min(self.resumed, asked - 1))
 
     def _asked(self, run: RunSettings) -> int:
         """The length that the user asked for: in the run file, or else in the sites' configs."""
@@ -157,74 +149,13 @@ class Length:
         """An amount of work as users see it: in tokens, or in steps of the largest config."""
         return amount if run.unit == "tokens" else round(amount / self.config_step_size)
 
-    # ------------------------------------------------------------ who may change it
-
-    def why_undeclared(
-        self, name: str, plan: Plan, others: Mapping[str, Plan], run: RunSettings
-    ) -> Reason | None:
-        """Refuse a site whose epochs are over different data that the user hasn't declared.
-
-        Adding up its epochs could double the run, and counting them once would skip samples.
-        """
-        is_declared = run.data_rule != "auto" or self.data != "auto"
-        if is_declared or run.budget or not plan.job.epochs:
-            return None
-        for other_name, other in others.items():
-            is_other = plan.dataset.id != other.dataset.id
-            if other.job.epochs and is_other and self.key_of(plan) == self.key_of(other):
-                ours, theirs = plan.job.data, other.job.data
-                problem = problems.OtherData(other_name, name, theirs.num_rows, ours.num_rows)
-                return Reason.of("other_data", problem)
-        return None
-
-    def role_of(self, name: str, plan: Plan | None, now: Situation, run: RunSettings) -> str:
-        """What a joining site's plan does to the length: `FOUNDS`, `EDITS`, `ADDS` or `FOLLOWS`."""
-        if now.is_founding:
-            return FOUNDS
-        if plan is None or not (plan.assignment.steps or plan.job.ends_itself):
-            return FOLLOWS
-        if self._is_edited(plan, now):
-            # A loop that resumes from its own checkpoint looks shorter, but the run isn't.
-            may_shorten = not (now.has_ended or (self.has_whole_loops and plan.job.ends_itself))
-            is_longer = self._planned_with(name, plan, EDITS, run) > self.planned
-            return EDITS if may_shorten or is_longer else FOLLOWS
-        if now.has_ended or not plan.job.epochs:
-            return FOLLOWS
-        key_of = replace(self, data=self.rule_with(run.data_rule)).key_of  # with today's settings
-        known_datasets = {key_of(other) for other in self.plans.values()}
-        return FOLLOWS if key_of(plan) in known_datasets else ADDS
-
-    def _is_edited(self, plan: Plan, now: Situation) -> bool:
-        """Whether the user has changed the length in this site's config.
-
-        A new site with another length only counts as an edit if no other site is training. A larger
-        batch isn't an edit.
-        """
-        length = _length_in(plan.job)
-        if now.before is None:
-            lengths = [_length_in(other.job) for other in self.plans.values()]
-            return not now.others and length not in lengths
-        if length != _length_in(now.before.job):
-            return True
-        # The same number of epochs is another length if the dataset has changed at every site.
-        has_new_epochs = bool(plan.job.epochs) and _epoch_of(plan) != _epoch_of(now.before)
-        do_all_agree = all(_epoch_of(plan) == _epoch_of(other) for other in now.others.values())
-        return has_new_epochs and do_all_agree
-
-    def _planned_with(self, name: str, plan: Plan, role: str, run: RunSettings) -> int:
-        """What `planned` would be after this site had joined with this role."""
-        trial = replace(self, plans=dict(self.plans))
-        trial.apply_join(name, plan, role, run.data_rule, self.founded_s)
-        return trial.planned
-
     def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
-        """Whether the run may grow for this site's share: it is a founder, or its data is
-        declared.
-        """
+        """Whether the run may grow for this site's share: as a founder, or with declared data."""
         if name in self.founders or self.rule_with(run.data_rule) == "own":
             return True
-        known = {other.dataset.declared_as for other in self.plans.values()}
-        return plan is not None and bool(known - {plan.dataset.declared_as})
+        # Commands declare it too, if some command names other data than this site's does.
+        named_data = {other.dataset.declared_as for other in self.plans.values()}
+        return plan is not None and bool(named_data - {plan.dataset.declared_as})
 
     # ------------------------------------------------------------ records
 
@@ -234,14 +165,14 @@ class Length:
         self.data = self.rule_with(data)
         if role == FOLLOWS:
             if self.data != old_rule:
-                self._add_up()
+                self._compute_planned()
             return
         plan = plan or Plan()
         self.plans[name] = self._with_old_step_size(name, plan) if role == EDITS else plan
         if role == FOUNDS:
             self._add_founder(name, plan, now_s)
         else:
-            self._add_up()
+            self._compute_planned()
 
     def _add_founder(self, name: str, plan: Plan, now_s: float) -> None:
         """Let a founder, whose plan is already in `plans`, set the step sizes and the length."""
@@ -254,22 +185,20 @@ class Length:
             self.step_size = max(each.step_size for each in assignments) or self.step_size
             undivided = (each.step_size * each.division for each in assignments)
             self.config_step_size = max(1, self.step_size, *undivided)
-        self._add_up()
-        # `resumed` is a fraction of the length, which may just have changed.
+        self._compute_planned()
+        # Compute `resumed` again, because it depends on the length, which may just have changed.
         self.begin_with(plan if is_first else self.checkpoint)
 
     def recount(self) -> None:
         """Compute the length again, for an old snapshot that lacks some of the fields."""
-        self._add_up()
+        self._compute_planned()
 
     def begin_with(self, plan: Plan) -> None:
-        """Note that the run begins with the weights, and the checkpoint, of a site with this
-        plan.
-        """
-        share = min(1.0, plan.job.steps_done / max(1, plan.job.total_steps))
+        """Note that the run begins with the weights and checkpoint of a site with this plan."""
+        fraction_done = min(1.0, plan.job.steps_done / max(1, plan.job.total_steps))
         # A checkpoint has seen nothing of the other sites' own data.
         whole = self._amount_of(plan) if self.adds_up else self.planned
-        self.checkpoint, self.resumed = plan, round(share * whole)
+        self.checkpoint, self.resumed = plan, round(fraction_done * whole)
 
     def _amount_of(self, plan: Plan) -> int:
         """The length that one plan asks for."""
@@ -286,15 +215,16 @@ class Length:
 
     def _with_old_step_size(self, name: str, plan: Plan) -> Plan:
         """An edited plan with its old step size, so that only its number of steps changes."""
-        if plan.job.epochs or plan.job.ends_itself:
+        if plan.job.epochs or plan.job.ends_itself:  # only a trainer's length in steps is adjusted
             return plan
         if name in self.plans:
-            sized = self.plans[name].assignment
+            old = self.plans[name].assignment
         else:  # the site had no say in the length, so use the founders' step size
-            sized = replace(plan.assignment, step_size=self.config_step_size, division=1)
-        return replace(plan, assignment=replace(sized, steps=plan.job.steps * sized.division))
+            old = replace(plan.assignment, step_size=self.config_step_size, division=1)
+        # With a batch that is divided by 4, one step of the config is 4 steps at the site.
+        return replace(plan, assignment=replace(old, steps=plan.job.steps * old.division))
 
-    def _add_up(self) -> None:
+    def _compute_planned(self) -> None:
         """Compute `planned` from `plans`. Plain loops only count if no trainer gives a length."""
         loops = {name: plan for name, plan in self.plans.items() if plan.job.ends_itself}
         trainers = {
@@ -303,24 +233,14 @@ class Length:
             if plan.assignment.steps and name not in loops
         }
         self.has_whole_loops = bool(loops) and not trainers
-        fixed = 0  # the longest of the lengths that are given in steps
-        by_data: dict[str, int] = {}
+        longest_fixed = 0  # the longest of the lengths that the configs give in steps, not epochs
+        by_dataset: dict[str, int] = {}
         for plan in (trainers or loops).values():
             amount = self._amount_of(plan)
             if plan.job.epochs:
                 key = self.key_of(plan)
-                by_data[key] = max(amount, by_data.get(key, 0))
+                by_dataset[key] = max(amount, by_dataset.get(key, 0))
             else:
-                fixed = max(fixed, amount)
-        self.planned = min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
-        self.by_dataset = by_data
-
-
-def _epoch_of(plan: Plan) -> tuple[str, int]:
-    """What one epoch reads. With `data = "same"`, a dataset keeps its ID when it grows."""
-    return plan.dataset.id, plan.job.data.num_rows
-
-
-def _length_in(job: Job) -> tuple[int, float, bool]:
-    """A length as the config gives it."""
-    return job.steps, job.epochs, job.ends_itself
+                longest_fixed = max(longest_fixed, amount)
+        self.planned = min(LARGEST_BUDGET, max(longest_fixed, total(by_dataset.values())))
+        self.by_dataset = by_dataset

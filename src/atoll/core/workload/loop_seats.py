@@ -1,39 +1,40 @@
 """Assigns plain loops to seats, so that work left by a lost site is still trained.
 
-A *plain loop* is a script that runs to its own end. A *seat* is a numbered place in the run that
-owes a certain amount of work (`loops.py`). A loop is *whole* if it runs to its own end; any other
-loop is *late*, and is stopped once no seat has work for it. The rules are:
+A *plain loop* is a script that decides itself how many steps it takes: Atoll can stop it, but can't
+make it longer. A *seat* is a numbered place in the run that owes a certain amount of work
+(`loops.py`). Each loop has a seat, and is in one of two states:
 
-- A loop that starts at the beginning of its seat's work is whole (`seat_new_loop`).
+    whole   the run lets it take all of its steps, and waits for its end
+    late    it only trains what is left, and is stopped once no seat has work for it
+
+The rules are:
+
+- A new loop is whole if all of its steps are needed, and otherwise late (`seat_new_loop`).
 - A late loop whose seat owes nothing moves to a free seat that still owes work (`update`).
-- If every loop has been restarted, the oldest counts as whole (`_new_leader`). It may have resumed
-  from its own checkpoint, and only its end can show that.
-- A late loop's learning rate is limited (`learning_rate_limit`).
+- If every loop has been restarted, the oldest becomes whole (`_loop_to_make_whole`). It may have
+  resumed from its own checkpoint, and only its end can show that.
 
 The loops' `kind` says how they divide the work: "sliced" (slices of the same batches), "marked"
-(the command divides it into M parts), "own" (each has its own data) or "duplicate" (not at all).
+(the command divides it into M parts, for the M expected sites), "own" (each has its own data) or
+"duplicate" (not at all).
 
 For example, b and c both crash while a trains on, and only b is restarted. Its loop is late. It
 trains what seat 1 still owes, moves to c's seat 2 if it has that data, and then stops.
 
 The syncer calls `seat_new_loop` when a process joins, and `update` about once a second. Each change
-of seats is a record in the log, so it survives a restart of the syncer.
+of seats is a record in the log, so it survives a restart of the syncer. `loop_orders.py` tells the
+loops what follows from their seats.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from atoll.core.events import NEVER
-from atoll.core.job import Stretch
 from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import Reason
-from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.workload import slices
 from atoll.core.workload.loops import (
-    due_of,
     ends_of,
     is_length_as_planned,
     kind_of,
@@ -49,10 +50,6 @@ from atoll.core.workload.state import WorkloadState
 
 FIRST_STEPS = 12
 """A site that joins during another's first 12 steps is on time, however long those steps take."""
-IS_LATE = (
-    "{} has started its loop late, or again. It only trains what is left, so its script may be "
-    "ended before its last lines"
-)
 
 
 def seat_new_loop(
@@ -67,15 +64,17 @@ def seat_new_loop(
         return
     number = state.sites[member.name].seat
     if not owes_work(state, settings, run, number):
-        number = next(iter(_free_seats(state, settings, run, member)), number)
+        number = next(iter(free_seats(state, settings, run, member)), number)
     is_whole = _can_be_whole(state, settings, run, member, number)
     # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
-    is_first_loop = state.loops.began_s == -NEVER
+    last_on_time_s = state.loops.began_s  # minus infinity until a loop has been on time
+    is_first_loop = last_on_time_s == -NEVER
     extends_start = is_whole and (is_first_loop or _is_run_starting(state, run))
-    seat = state.seats.taken.get(number, Seat())
-    began_at = seat.position(settings.P) if kind_of(state, run) == "sliced" else seat.work
+    seat, num_fragments = state.seats.taken.get(number, Seat()), settings.P
+    # A sliced loop continues at a sample position. Any other loop adds to the seat's merged work.
+    prior_work = seat.position(num_fragments) if kind_of(state, run) == "sliced" else seat.work
     _record_seat(
-        state, member, number, began_at, out, is_whole=is_whole, extends_start=extends_start
+        state, member, number, prior_work, out, is_whole=is_whole, extends_start=extends_start
     )
 
 
@@ -97,7 +96,7 @@ def _can_be_whole(
             return number < settings.M
         case "duplicate":  # don't make the run wait for a latecomer that only repeats another loop
             return _is_run_starting(state, run) or not (whole_loops(state) or ends_of(state))
-        case _:
+        case _:  # "own": the seat owes one whole loop over its own data
             return True
 
 
@@ -112,12 +111,12 @@ def update(
     for member in members:
         if member.state == AWAY or _has_work_in_seat(state, settings, run, member):
             continue
-        if free := _free_seats(state, settings, run, member):
-            began_at = seat_of(state, member).began_at
-            _record_seat(state, member, free[0], began_at, out, is_whole=False)
-    if leader := _new_leader(state, run):
-        number, began_at = state.sites[leader.name].seat, seat_of(state, leader).began_at
-        _record_seat(state, leader, number, began_at, out, is_whole=True)
+        if free := free_seats(state, settings, run, member):
+            prior_work = seat_of(state, member).began_at
+            _record_seat(state, member, free[0], prior_work, out, is_whole=False)
+    if oldest := _loop_to_make_whole(state, run):
+        number, prior_work = state.sites[oldest.name].seat, seat_of(state, oldest).began_at
+        _record_seat(state, oldest, number, prior_work, out, is_whole=True)
     if is_sliced:
         reserved = _reserved_seats(state, settings, run)
         slices.divide(state, settings, members, reserved, last_position(state), out)
@@ -137,7 +136,7 @@ def _record_seat(
     state: WorkloadState,
     member: MemberView,
     number: int,
-    began_at: float,
+    prior_work: float,
     out: Recorder,
     *,
     is_whole: bool,
@@ -145,24 +144,23 @@ def _record_seat(
 ) -> None:
     """Log that a site's loop has seat `number`. `records.py` applies the record at once.
 
-    `began_at` is how much of the seat's work was already done when the loop began.
+    `prior_work` is how much of the seat's work was already done when the loop began. The seat
+    stores it as `began_at`.
     """
     fields = {"is_whole": "yes"} if is_whole else {}
     if extends_start:
         fields["on_time_s"] = str(state.view.now_s)
-    left_at = slices.position_of(state, state.sites[member.name].seat)  # in its previous seat
+    old_seat_position = slices.position_of(state, state.sites[member.name].seat)
     fields |= {"learner": member.name, "seat": str(number)}
-    fields |= {"began_at": str(began_at), "left_at": str(left_at)}
+    fields |= {"began_at": str(prior_work), "left_at": str(old_seat_position)}
     out.record("loop", fields, Reason("loop", f"{member.name} has seat {number}"), wait=False)
     out.notify([member.name])
 
 
-def _free_seats(
+def free_seats(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> list[int]:
-    """The seats that `member` could take over: they owe work on its data, and their site is
-    gone.
-    """
+    """The seats that `member` could take over: they owe work on its data, and have no site here."""
     kind, dataset = kind_of(state, run), state.plan_of(member).dataset
     if kind == "duplicate":  # every seat has the same work, so moving gains nothing
         return []
@@ -177,15 +175,20 @@ def _free_seats(
     return found
 
 
-def _new_leader(state: WorkloadState, run: RunSettings) -> MemberView | None:
+def _loop_to_make_whole(state: WorkloadState, run: RunSettings) -> MemberView | None:
     """The loop to treat as whole, if no other loop can show where the run ends."""
     members = _seated_loops(state, run)
     if whole_loops(state) or any(seat.end for seat in state.seats.taken.values()):
         return None
-    are_all_restarted = all(seat_of(state, member).began_at for member in members)
+    are_all_restarted = all(_began_midway(state, member) for member in members)
     if is_length_as_planned(state) and not are_all_restarted:  # the config says where it ends
         return None
     return min(members, key=lambda member: member.incarnation)  # the first to have joined
+
+
+def _began_midway(state: WorkloadState, member: MemberView) -> bool:
+    """Whether some of the seat's work was already done when this loop began, as after a restart."""
+    return bool(seat_of(state, member).began_at)
 
 
 def _reserved_seats(
@@ -202,99 +205,18 @@ def _reserved_seats(
 def _is_run_starting(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the run is still starting, so that a site that first joins now is on time."""
     # It is starting during the first loops' first steps, and for a while after each of them joins.
-    steps = [
-        member.own_steps for member in whole_loops(state) if not seat_of(state, member).began_at
-    ]
+    steps = [member.own_steps for member in whole_loops(state) if not _began_midway(state, member)]
     are_first_steps = bool(steps) and max(steps) < FIRST_STEPS
-    return are_first_steps or state.view.now_s < state.loops.began_s + run.max_away_s
+    last_on_time_s = state.loops.began_s
+    return are_first_steps or state.view.now_s < last_on_time_s + run.max_away_s
 
 
 def _seated_loops(state: WorkloadState, run: RunSettings) -> list[MemberView]:
     """The trusted sites that run a plain loop, and have a seat."""
+    # If a trainer or the run file sets the length, none of this file's rules apply.
     members = state.view.trusted() if state.length.ends_with_loops(run) else []
     return [
         member
         for member in members
         if state.plan_of(member).assignment.ends_itself and state.seats.of(member.name)
     ]
-
-
-def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
-    """The sites that have nothing left to train in any seat. A whole loop is never stopped."""
-    names = []
-    for number, seat in sorted(state.seats.taken.items()):
-        if member := state.view.roster.present(seat.site):
-            has_work = seat.is_whole or left_in(state, settings, run, number)
-            is_done = not (has_work or _free_seats(state, settings, run, member))
-        else:
-            is_done = bool(seat.site) and not owes_work(state, settings, run, number)
-        if is_done:
-            names.append(seat.site)
-    return names
-
-
-def sites_to_leave_stopped(
-    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, names: Collection[str]
-) -> list[str]:
-    """The finished sites among `names` that `atoll up` shouldn't start again.
-
-    A finished script may resume at its last step, and save the outdated model that it had then. So
-    it is only restarted if the other sites are too few for the seats that still owe work.
-    """
-    if kind_of(state, run) is None:
-        return []
-    finished = [name for name in names if name in state.sites and state.sites[name].has_finished]
-    done = sorted({*finished} & {*resting_sites(state, settings, run)})
-    num_needed = max(1, len(open_seats(state, settings, run)))
-    return done if len(names) - len(done) >= num_needed else []
-
-
-def stretches_for(
-    state: WorkloadState, run: RunSettings, member: MemberView
-) -> tuple[Stretch, ...]:
-    """The slices that a loop trains on from now on; empty if it trains on whole batches."""
-    if kind_of(state, run) != "sliced" or member.name not in state.sites:
-        return ()
-    stretches = slices.stretches_of(state, state.sites[member.name].seat)
-    has_reported = bool(state.life_of(member).reached)
-    has_slices = any(stretch.part.size for stretch in stretches)
-    if not (has_slices or has_reported):
-        return ()
-    return tuple(stretches[: slices.MOST_STRETCHES])
-
-
-def learning_rate_limit(
-    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
-) -> float:
-    """The highest learning rate that a site's schedule may use. Only late loops have a limit.
-
-    A late loop's schedule is behind the run. Its high learning rate would undo what the whole loops
-    gain as their learning rate decays, so it may use at most theirs.
-    """
-    if not _is_late(state, run, member):
-        return NO_LIMIT
-    if leaders := whole_loops(state):
-        rates = [leader.report.metrics.get(LEARNING_RATE_METRIC, NO_LIMIT) for leader in leaders]
-        return min(NO_LIMIT, max([0.0, *rates]))
-    # No whole loop is running. This loop will be stopped before its own schedule has decayed, so
-    # decay its learning rate in proportion to the work that is left.
-    number = state.sites[member.name].seat
-    slice_size = state.life_of(member).part.size  # 1 for whole batches
-    due = due_of(state, settings, run, number) * slice_size
-    share_left = min(1.0, left_in(state, settings, run, number) / due) if due else 1.0
-    rate = member.report.metrics.get(LEARNING_RATE_METRIC)
-    return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
-
-
-def warning_for(state: WorkloadState, run: RunSettings, member: MemberView) -> str:
-    """A warning for a loop that may be stopped before its own end; otherwise empty."""
-    return IS_LATE.format(member.name) if _is_late(state, run, member) else ""
-
-
-def _is_late(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
-    """Whether the member runs a plain loop that isn't whole."""
-    is_loop = state.plan_of(member).assignment.ends_itself and state.length.ends_with_loops(run)
-    if not is_loop or state.view.phase not in (INITIAL, TRAINING):
-        return False
-    seat = state.seats.of(member.name)
-    return seat is not None and not seat.is_whole

@@ -61,14 +61,15 @@ def restore_position(life: Life, step: int, credit: Credit) -> None:
 
 def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient) -> Credit:
     """How much of the run's length a pseudo-gradient's steps do, if that length isn't in tokens."""
-    size, number = state.length.worth_of(state.plan_of(member)), state.sites[member.name].seat
+    step_work = state.length.worth_of(state.plan_of(member))  # of a step on whole batches
+    number = state.sites[member.name].seat
     life = state.life_of(member)
     if not life.reached:  # it isn't a plain loop, or hasn't reported yet
-        return Credit(number, merged.steps * size * life.part.size)
+        return Credit(number, merged.steps * step_work * life.part.size)
     first = _reached_at(life, merged.at_step - merged.steps)
     last = _reached_at(life, merged.at_step)
     whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
-    return Credit(last.seat, whole_steps * size, last.position, last.whole_steps)
+    return Credit(last.seat, whole_steps * step_work, last.position, last.whole_steps)
 
 
 def _reached_at(life: Life, step: int) -> Reached:
@@ -79,26 +80,32 @@ def _reached_at(life: Life, step: int) -> Reached:
     before = next((each for each in reversed(life.reached) if each.step <= step), None)
     after = next((each for each in life.reached if each.step > step), None)
     known = before or life.reached[0]
-    size = life.part.size
-    if before and after:
-        size = (after.whole_steps - before.whole_steps) / (after.step - before.step)
-    return known._replace(whole_steps=known.whole_steps + (step - known.step) * size)
+    slice_size = life.part.size
+    if before and after:  # use the mean slice between the two reports
+        slice_size = (after.whole_steps - before.whole_steps) / (after.step - before.step)
+    return known._replace(whole_steps=known.whole_steps + (step - known.step) * slice_size)
 
 
 def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
-    """Describe the end of a site's loop, whose process has taken `steps` steps."""
+    """Describe the end of a site's loop, whose process has taken `steps` steps.
+
+    `is_confirmed` means that its command has succeeded, so no error has caused this end.
+    """
     seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
     plan = state.sites[name].plan or Plan()
-    own_steps = steps + 1  # an unedited loop's first update is left out, but its batch isn't
+    # An unedited loop joins at its first update. That update is left out, but its batch is read.
+    own_steps = steps + 1
     # A loop that has resumed from a checkpoint has fewer steps than its seat. Accept either.
     lengths = plan.job.total_steps, seat.plan.job.total_steps
     is_early = not any(_is_about(own_steps, length) for length in lengths if length)
-    work = seat.began_at + own_steps * state.length.worth_of(plan)
+    prior_work = seat.began_at  # done in this seat before the loop began
+    work = prior_work + own_steps * state.length.worth_of(plan)
     if own_steps < seat.plan.job.total_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
-    if seat.is_whole:  # a step may have more batches than Atoll knows
+    # The position is the sample at which sliced loops end, in the order that all sites share.
+    if seat.is_whole:  # trust its reported position: a step may have more batches than Atoll knows
         position = max(round(work), slices.position_of(state, number))
-    else:  # it may have skipped batches, or changed its seat
+    else:  # a late loop's position is no guide: it may have skipped batches, or changed its seat
         position = round(work) if is_early else planned_work(state, seat)
     return LoopEnd(work, position, is_early, is_confirmed)
 

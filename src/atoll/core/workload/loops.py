@@ -1,8 +1,9 @@
 """Works out how much each seat has to train in a run of plain loops.
 
-A *plain loop* is a training script that runs to its own end (`Job.ends_itself`), so Atoll can't
-make it longer. A *seat* is a numbered place in the run, which a replacement site inherits
-(`seats.py`). What a seat *owes* depends on how the M loops divide the work (`kind_of`):
+A *plain loop* is a script that decides itself how many steps it takes (`Job.ends_itself`): Atoll
+can stop it, but can't make it longer. A *seat* is a numbered place in the run, which a replacement
+site inherits (`seats.py`). What a seat *owes* depends on how the loops of the M expected sites
+divide the work (`kind_of`):
 
     kind        when                                       each seat owes
     sliced      same data, and Atoll can slice batches     its slice of every batch (`slices.py`)
@@ -10,10 +11,16 @@ make it longer. A *seat* is a numbered place in the run, which a replacement sit
     own         the sites have different data              one loop
     duplicate   nothing divides the work, as in RL         nothing: any one loop is enough
 
-A loop that starts at the beginning of its seat's work is called *whole*. It runs to its own end,
-and the run waits for it. Any other loop only trains what its seat still owes, and is then stopped.
+A loop that starts at the beginning of its seat's work is called *whole*. The run lets it take all
+of its steps. Any other loop only trains what its seat still owes, and is then stopped.
 For example, with the kind "own" and loops of 100 steps: site b crashes with 60 steps merged. Its
-script starts again at step 0, so it isn't whole, and it is stopped after 40 steps.
+script starts again at step 0, so it isn't whole, and it is stopped after 40 steps. For b's seat
+just after the crash, with 8 samples in a step:
+
+    due_of       800    all of its work
+    trained_in   480    the work that is merged, or is expected to be
+    left_in      320    the rest
+    owes_work    True   whether the rest is worth a loop. `open_seats` lists all such seats
 
 A loop's planned length may be a guess, so the amount that is due comes from the best source:
 
@@ -41,6 +48,7 @@ from atoll.core.workload.seats import ENOUGH, LoopEnd, Seat
 from atoll.core.workload.state import WorkloadState
 
 Kind = Literal["sliced", "marked", "own", "duplicate"]
+"""How the loops divide the work. See the table above."""
 
 
 def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
@@ -85,7 +93,8 @@ def is_length_as_planned(state: WorkloadState) -> bool:
 
 def _has_overrun(state: WorkloadState, member: MemberView) -> bool:
     """Whether a running loop is clearly past its planned steps: by one step, and about 5%."""
-    return ENOUGH * (member.own_steps - 1) > seat_of(state, member).plan.job.total_steps
+    planned_steps = seat_of(state, member).plan.job.total_steps
+    return ENOUGH * (member.own_steps - 1) > planned_steps
 
 
 def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
@@ -212,15 +221,16 @@ def _round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) 
     amounts = []
     for member in whole_loops(state):
         other = seat_of(state, member)
+        prior_work = other.began_at  # done in that seat before its present loop began
         step_work = state.length.worth_of(state.plan_of(member))
-        work = other.began_at + (member.own_steps + settings.H) * step_work
+        work = prior_work + (member.own_steps + settings.H) * step_work
         amounts.append(work * _length_ratio(state, seat, other))
     return max(amounts, default=math.inf)
 
 
 def last_position(state: WorkloadState) -> float:
     """Where sliced loops end, in samples of the order that they share; infinite while unknown."""
-    ends, planned = ends_of(state), state.length.planned
+    ends, planned = ends_of(state), state.length.planned  # `planned` is the configs' length
     if early := [end.position for end in ends if end.is_early]:
         return min(early)  # one machine would have stopped there
     if ends:
@@ -250,7 +260,7 @@ def owes_work(
 ) -> bool:
     """Whether seat `number` still owes work. An ended loop isn't run again for a few lost steps."""
     seat = state.seats.taken.get(number)
-    forgiven = (1 - ENOUGH) * seat.work if seat and seat.end else 0.0
+    forgiven = (1 - ENOUGH) * seat.work if seat and seat.end else 0.0  # 5% of its work
     return left_in(state, settings, run, number) > forgiven
 
 

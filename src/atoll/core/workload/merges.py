@@ -46,7 +46,8 @@ def count(
     was read from the log.
     """
     if merge.is_rollback and spent_before:
-        _scale_counts(state, state.view.spent / spent_before)
+        spent_after = state.view.spent
+        _scale_counts(state, kept=spent_after / spent_before)
     for term in merge.terms:
         _count_term(state, run, merge.fragment, term)
         _update_member(state, term, is_recovered)
@@ -75,7 +76,7 @@ def _count_term(state: WorkloadState, run: RunSettings, fragment: int, term: Mer
         return
     # Each step is merged once for every fragment, so this merge only earns the fragment's share.
     share = run.share_of_fragment(fragment, len(state.view.fragments))
-    if term.counts:
+    if term.counts:  # steps with a weight of 0 aren't in the model
         site.steps += share * steps
         site.counted += share * steps * term.counts
     earned = term.credit
@@ -137,23 +138,24 @@ def _look_for_sign(
     data. A site's cosine compares its update with the other sites' updates.
     """
     sites = shares.expected_sites(state)
-    data = {name: shares.data_key(name, site, run) for name, site in sites.items()}
-    live = {
+    dataset_of = {name: shares.data_key(name, site, run) for name, site in sites.items()}
+    signs_of = {
         member.name: sites[member.name].signs
         for member in state.view.roster.live()
         if member.name in sites
     }
-    losses = [(signs.loss, name) for name, signs in live.items()]
+    losses = [(signs.loss, name) for name, signs in signs_of.items()]
     state.lowest_loss, best = min(losses, default=(math.inf, ""))
-    if len(set(data.values())) < 2:
+    if len(set(dataset_of.values())) < 2:
         return ""  # all sites have the same data
     for name, cosine in cosines:
-        if name not in live:
+        if name not in signs_of:
             continue
-        signs = live[name]
+        signs = signs_of[name]
         if signs.opposes(cosine):
             return f"the work of {name} opposes that of the others"
-        is_other = data[name] != data[best]
-        if is_other and signs.is_far_above(live[best], state.view.spent, state.length.total(run)):
+        has_other_data = dataset_of[name] != dataset_of[best]
+        merged, length = state.view.spent, state.length.total(run)
+        if has_other_data and signs.is_far_above(signs_of[best], merged, length):
             return f"the loss is {signs.loss:.3g} at {name}, but {state.lowest_loss:.3g} at {best}"
     return ""

@@ -17,7 +17,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING
-from atoll.core.workload import learning_rate, loop_seats, progress, slices
+from atoll.core.workload import learning_rate, loop_orders, progress, slices
 from atoll.core.workload.leases import MOST_AHEAD, fields_of
 from atoll.core.workload.state import WorkloadState
 
@@ -32,7 +32,7 @@ def progress_for(
     lease_samples = 0
     if book.size and state.has_leases_for(member):
         lease_samples = min(book.items, book.size * book.blocks_per_lease(state.plan_of(member)))
-    stretches = loop_seats.stretches_for(state, run, member)
+    stretches = loop_orders.stretches_for(state, run, member)
     return msg.RunProgress(
         merged=state.length.in_config_steps(skipped + min(state.view.spent, length), run),
         budget=max(1, state.length.in_config_steps(skipped + length, run)),

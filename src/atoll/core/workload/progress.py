@@ -35,7 +35,7 @@ from collections.abc import Sequence
 from atoll.core.method.interface import MemberView
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, INITIAL, TRAINING
-from atoll.core.workload import late_data, ledger, loop_seats, loops
+from atoll.core.workload import late_data, ledger, loop_orders, loops
 from atoll.core.workload.state import WorkloadState
 
 
@@ -74,7 +74,7 @@ def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
     if state.length.ends_with_loops(run):
         # The scripts run to their own end, so no count can end the run.
         state.is_trained = False
-        state.resting = loop_seats.resting_sites(state, settings, run)
+        state.resting = loop_orders.resting_sites(state, settings, run)
     elif late_data.is_second_half_reserved(state, settings, run):
         # A late site's data may be non-IID. The others wait, so that it can still get its share.
         state.is_trained = False

@@ -35,6 +35,7 @@ from atoll.core.workload import (
     batch_check,
     joining,
     learning_rate,
+    loop_orders,
     loop_seats,
     loop_steps,
     merges,
@@ -77,7 +78,7 @@ class JobWorkload:
         return orders.progress_for(self.state, self.settings, self.run, member)
 
     def warning_for(self, member: MemberView) -> str:
-        return loop_seats.warning_for(self.state, self.run, member)
+        return loop_orders.warning_for(self.state, self.run, member)
 
     def refresh_orders(self, out: Recorder) -> None:
         if self.state.view.now_s >= self.state.scaled_s + learning_rate.EVERY_S:

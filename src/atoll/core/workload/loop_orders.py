@@ -1,0 +1,119 @@
+"""Decides what each plain loop is told: when to stop, its slices, and its highest learning rate.
+
+A *plain loop* is a script that decides itself how many steps it takes. It has a *seat*, a numbered
+place in the run that owes some work. `loop_seats.py` has assigned the seats, and has made each loop
+*whole* (the run needs all of its steps) or *late* (it only trains what is left):
+
+                    a whole loop              a late loop                   see
+    stops           at the script's end       once no seat has work for it  `resting_sites`
+    learning rate   follows its schedule      has an upper limit            `learning_rate_limit`
+    warning         none                      `IS_LATE`                     `warning_for`
+
+For example, b is restarted when a is near its end. The schedule of b starts again at 0.001, while
+that of a has decayed to 0.0001. So b may use at most 0.0001.
+
+Nothing here changes the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from atoll.core.job import Stretch
+from atoll.core.method.interface import MemberView
+from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import INITIAL, TRAINING
+from atoll.core.workload import slices
+from atoll.core.workload.loop_seats import free_seats
+from atoll.core.workload.loops import due_of, kind_of, left_in, open_seats, owes_work, whole_loops
+from atoll.core.workload.state import WorkloadState
+
+IS_LATE = (
+    "{} has started its loop late, or again. It only trains what is left, so its script may be "
+    "ended before its last lines"
+)
+
+
+def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """The sites that have nothing left to train in any seat. A whole loop is never stopped."""
+    names = []
+    for number, seat in sorted(state.seats.taken.items()):
+        if member := state.view.roster.present(seat.site):
+            has_work = seat.is_whole or left_in(state, settings, run, number)
+            is_done = not (has_work or free_seats(state, settings, run, member))
+        else:  # the site is gone, or the seat has been vacated and has no site
+            is_done = bool(seat.site) and not owes_work(state, settings, run, number)
+        if is_done:
+            names.append(seat.site)
+    return names
+
+
+def sites_to_leave_stopped(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, names: Collection[str]
+) -> list[str]:
+    """The finished sites among `names` that `atoll up` shouldn't start again.
+
+    A finished script may resume at its last step, and save the outdated model that it had then. So
+    it is only restarted if the other sites are too few for the seats that still owe work.
+    """
+    if kind_of(state, run) is None:  # not a run of plain loops
+        return []
+    finished = [name for name in names if name in state.sites and state.sites[name].has_finished]
+    done = sorted({*finished} & {*resting_sites(state, settings, run)})
+    num_needed = max(1, len(open_seats(state, settings, run)))
+    return done if len(names) - len(done) >= num_needed else []
+
+
+def stretches_for(
+    state: WorkloadState, run: RunSettings, member: MemberView
+) -> tuple[Stretch, ...]:
+    """The slices that a loop trains on from now on; empty if it trains on whole batches.
+
+    A `Stretch` is a range of sample positions in which the loop's slice stays the same.
+    """
+    if kind_of(state, run) != "sliced" or member.name not in state.sites:
+        return ()
+    stretches = slices.stretches_of(state, state.sites[member.name].seat)
+    reported_positions = state.life_of(member).reached
+    has_slices = any(stretch.part.size for stretch in stretches)
+    if not (has_slices or reported_positions):
+        return ()
+    return tuple(stretches[: slices.MOST_STRETCHES])
+
+
+def learning_rate_limit(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
+) -> float:
+    """The highest learning rate that a site's schedule may use. Only late loops have a limit.
+
+    A late loop's schedule is behind the run. Its high learning rate would undo what the whole loops
+    gain as their learning rate decays, so it may use at most theirs.
+    """
+    if not _is_late(state, run, member):
+        return NO_LIMIT
+    if running := whole_loops(state):
+        rates = [whole.report.metrics.get(LEARNING_RATE_METRIC, NO_LIMIT) for whole in running]
+        return min(NO_LIMIT, max([0.0, *rates]))
+    # No whole loop is running. This loop will be stopped before its own schedule has decayed, so
+    # decay its learning rate in proportion to the work that is left.
+    number = state.sites[member.name].seat
+    slice_size = state.life_of(member).part.size  # 1 for whole batches
+    due = due_of(state, settings, run, number) * slice_size
+    share_left = min(1.0, left_in(state, settings, run, number) / due) if due else 1.0
+    rate = member.report.metrics.get(LEARNING_RATE_METRIC)
+    return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
+
+
+def warning_for(state: WorkloadState, run: RunSettings, member: MemberView) -> str:
+    """A warning for a loop that may be stopped before its own end; otherwise empty."""
+    return IS_LATE.format(member.name) if _is_late(state, run, member) else ""
+
+
+def _is_late(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
+    """Whether the member runs a plain loop that isn't whole."""
+    is_loop = state.plan_of(member).assignment.ends_itself and state.length.ends_with_loops(run)
+    if not is_loop or state.view.phase not in (INITIAL, TRAINING):
+        return False
+    seat = state.seats.of(member.name)
+    return seat is not None and not seat.is_whole
