@@ -25,7 +25,7 @@ from atoll.launcher.engines import Engine, engine_at
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import Part, syncers_store
 from atoll.launcher.outputs import remove_part
-from atoll.launcher.placement import has_lost_log
+from atoll.launcher.syncer_place import has_lost_log
 from cli.served import command
 from launcher.strangers import files_in, plant_strangers
 

@@ -9,14 +9,16 @@ import pytest
 
 from atoll.common.protocol.addresses import Address
 from atoll.core.settings import SettingsError
-from atoll.launcher import placement
+from atoll.launcher import syncer_place
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.node.part import PartState
-from atoll.launcher.parts import Places
 from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.places import Places
+from atoll.launcher.site_names import names_for
+from atoll.launcher.syncer_place import place_syncer
 
 A, B, C = "ssh://gate:1", "ssh://gate:2", "ssh://gate:3"
 
@@ -44,12 +46,12 @@ class World:
     def up(self, *places: str, at: str = "", syncer: str = "") -> tuple[list[str], str, bool]:
         """The sites' names, the syncer's place, and whether the log is lost."""
         survey = self.survey()
-        names = survey.names_for([(on, "") for on in places])
+        names = names_for(survey, [(on, "") for on in places])
         sites = [{"name": name, "on": on} for name, on in zip(names, places, strict=True)]
         tables = {"launch": {"command": "train", "at": at}, "syncer": {"on": syncer}}
         file = sites_in({"site": sites, **tables}, "reef")
         survey.poll_named_and_earlier(file)
-        on, why_lost = survey.place_syncer(file)
+        on, why_lost = place_syncer(survey, file)
         survey.save_parts([PartAt("syncer", on), *map(PartAt, names, places)])
         return names, on, bool(why_lost)
 
@@ -59,7 +61,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     made = World(tmp_path)
     monkeypatch.setattr(Ssh, "states", lambda engine: made.states(engine.on))
     monkeypatch.setattr(Ssh, "is_reached_by", lambda *_: True)
-    monkeypatch.setattr(placement, "has_lost_log", lambda _, has_part: not has_part)
+    monkeypatch.setattr(syncer_place, "has_lost_log", lambda _, has_part: not has_part)
     return made
 
 

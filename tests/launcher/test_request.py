@@ -8,7 +8,7 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
-from atoll.launcher.parts import Places
+from atoll.launcher.places import Places
 from atoll.launcher.request import LaunchRequest
 
 

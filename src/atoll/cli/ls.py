@@ -18,7 +18,7 @@ from atoll.cli.headline import HEALTH_COLOURS
 from atoll.cli.output import AsJson, print_json, table_console
 from atoll.launcher.config.run_folder import RunFolder, folders_here
 from atoll.launcher.overview import Overview, overview_of
-from atoll.launcher.parts import in_parallel
+from atoll.launcher.places import in_parallel
 
 
 def ls(as_json: AsJson = False) -> None:

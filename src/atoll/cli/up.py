@@ -57,11 +57,12 @@ from atoll.launcher.experiment import Experiment, experiment_of, saved_experimen
 from atoll.launcher.found_run import found_run
 from atoll.launcher.health import REPEAT, best_checkpoint
 from atoll.launcher.outputs import numbered_paths
-from atoll.launcher.parts import Places
 from atoll.launcher.placement import PlaceSurvey
+from atoll.launcher.places import Places
 from atoll.launcher.progress import Progress
 from atoll.launcher.request import LaunchRequest
 from atoll.launcher.rescue import LogLostError
+from atoll.launcher.site_names import names_for
 from atoll.launcher.up import Launch
 
 MAX_CHANGES_SHOWN = 5
@@ -265,7 +266,7 @@ def _run_file_text(
     for place, _ in places_and_args:
         kind_of(place)  # raises for a misspelled place, before a site's name is derived from it
     with closing(Places(run, folder)) as places:
-        names = PlaceSurvey(places, folder).names_for(places_and_args)
+        names = names_for(PlaceSurvey(places, folder), places_and_args)
     for name, (place, args) in zip(names, places_and_args, strict=True):
         table = _without_unset({"name": name, "on": place, "args": args, "gpus": gpus})
         text += f"\n[[site]]\n{tomli_w.dumps(table)}"

@@ -13,14 +13,16 @@ Four terms are used throughout:
     1. request.py      holds the run file (`config/`) and the command's options. `experiment.py`
                        detects whether the user's code has changed since the last `up`
     2. preparation.py  does everything that has to happen before a part starts:
-         placement.py    asks each place what runs there, and chooses the syncer's place
-         parts.py        builds the parts, with their invites and routes to the syncer
+         placement.py    asks each place what runs there, through the engines in `places.py`
+         syncer_place.py   chooses the syncer's place
+         parts.py        builds the parts, and `part_access.py` adds their invites and routes
          rescue.py       if the run's log is lost, fetches a site's copy of the model
          working_folder.py, atoll_package.py   pack the user's code and Atoll for uploading
     3. up.py           starts the syncer, connects to it (`syncer_access.py`), and starts the sites:
          model_upload.py   first uploads the model of an earlier run, if this run continues it
          site_routes.py    tests each site's connection to the syncer
          relay.py          forwards the traffic of sites that can't reach the syncer directly
+         rollback.py       undoes a start that has failed
     4. core.py         decides after each poll what to show, stop or report, until the run is over.
                        `health.py`, `log_excerpts.py` and `progress.py` prepare what the user sees
 

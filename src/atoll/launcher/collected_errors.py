@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 
 from atoll.launcher.engines.calls import PartError, SeveralErrors
 from atoll.launcher.log_excerpts import crash_excerpt
-from atoll.launcher.parts import in_parallel
+from atoll.launcher.places import in_parallel
 
 T = TypeVar("T")
 

@@ -63,8 +63,8 @@ from atoll.launcher.outputs import (
     output_path_of,
     remove_part,
 )
-from atoll.launcher.parts import in_parallel, naming_errors
 from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.places import in_parallel, naming_errors
 from atoll.launcher.relay import end_relay
 
 if TYPE_CHECKING:  # it imports torch

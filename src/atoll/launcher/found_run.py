@@ -28,8 +28,8 @@ from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.answers import operators_invite
 from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.node.part import Part, PartState
-from atoll.launcher.parts import Places, in_parallel
 from atoll.launcher.placement import PartAt, left_off_in, recorded_places
+from atoll.launcher.places import Places, in_parallel
 from atoll.launcher.syncer_access import reaching
 
 

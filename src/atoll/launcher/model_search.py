@@ -47,8 +47,8 @@ from atoll.launcher.log_excerpts import NUM_CRASH_LINES
 from atoll.launcher.model.parameters import NotPublishedError, Parameters, from_store, from_syncer
 from atoll.launcher.model.site_copy import from_site_copy
 from atoll.launcher.node.part import Part, syncers_store
-from atoll.launcher.parts import naming_errors
-from atoll.launcher.placement import has_lost_log
+from atoll.launcher.places import naming_errors
+from atoll.launcher.syncer_place import has_lost_log
 
 LINGER_S = 12.0
 """Unless a site still needs it, a syncer exits within this time after the run's end."""

@@ -18,6 +18,9 @@ Otherwise it stays on its machine, and the user is told where. These files aren'
 * Files that don't fit on this machine's disk, or would replace a different file here.
 
 A partial checkpoint is useless. So if one of a checkpoint's files stays, all of them stay.
+
+For each stopped part, call `nodes_of` to list its files, then `OutputFolder.fetch` to download
+them, and then `remove_part`. An *engine* is the object that accesses a part's machines.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import printable
 from atoll.launcher.engines.part_files import PartFiles, spare_bytes
-from atoll.launcher.parts import naming_errors
+from atoll.launcher.places import naming_errors
 from atoll.launcher.working_folder import ORIGIN
 
 LARGE_BYTES = 20 * 10**6
@@ -68,6 +71,7 @@ class Node:
     place: str
     """The part's place, such as "ssh://me@box"."""
     files: PartFiles
+    """Lists, downloads and deletes the files in the folder."""
     written: dict[PartFile, PurePosixPath]
     """The log and the command's files, each with its path in the output folder."""
     fetched: set[PartFile] = field(default_factory=set)
@@ -82,9 +86,10 @@ def nodes_of(engine: Engine, name: str) -> list[Node]:
     nodes: list[Node] = []
     for files in engine.files(name):
         label = f"{name}.{len(nodes) + 1}" if nodes else name
-        non_results = files.non_results()
+        non_results = files.non_results()  # Atoll's own files, the upload, and the setup's files
         results = [file for file in files.new_files() if file.path not in non_results]
-        if all(results != list(node.written) for node in nodes):  # nodes may share their disk
+        shares_disk = any(results == list(node.written) for node in nodes)
+        if not shares_disk:  # otherwise an earlier node already stands for these files
             written = {file: _output_path(label, file.path) for file in results}
             nodes.append(Node(label, engine.on, files, written))
     return nodes
@@ -152,7 +157,7 @@ class OutputFolder:
         self._run = run
         self._say = say
         self._origin_text = json.dumps({"run": run, "run_id": run_id})
-        """The text of the folder's file ORIGIN until `close` removes the run's ID from it."""
+        """The text of the folder's `atoll.json` (ORIGIN), until `close` removes the run's ID."""
         self.root = next(path for path in numbered_paths(f"{run}-output") if self._may_use(path))
 
     def _may_use(self, path: Path) -> bool:
@@ -194,26 +199,31 @@ class OutputFolder:
             self._download(node, [file for file in _results(node) if file.num_bytes < LARGE_BYTES])
         # Take large files from the site that wrote one last, because it has trained the longest.
         main_site = max(parts, key=_last_large_write_s, default=())
-        wanted = {None, *self._wanted_checkpoints(main_site)}  # None: not in a checkpoint
-        for node in main_site:
-            large = _large_files(node)
-            self._download(
-                node, [file for file in large if _checkpoint_of(node.written[file]) in wanted]
-            )
+        self._download_large_files(main_site)
         if best is not None:  # the run's best checkpoint may be at another site
             for node in nodes:
                 remaining = [file for file in _large_files(node) if file not in node.fetched]
                 in_best = [file for file in remaining if node.written[file].is_relative_to(best)]
                 self._download(node, in_best)
 
+    def _download_large_files(self, site: Sequence[Node]) -> None:
+        """Download a site's large files that are in a wanted checkpoint, or in no checkpoint."""
+        wanted = {None, *self._wanted_checkpoints(site)}  # None: not in a checkpoint
+        for node in site:
+            large = _large_files(node)
+            self._download(
+                node, [file for file in large if _checkpoint_of(node.written[file]) in wanted]
+            )
+
     def _wanted_checkpoints(self, nodes: Sequence[Node]) -> set[PurePosixPath]:
         """Choose one checkpoint in each folder that has some: the trainer's best, or else the
         newest.
         """
+        # Both map a folder to one of its checkpoints, such as box/out to box/out/checkpoint-500.
         newest: dict[PurePosixPath, PurePosixPath] = {}
         best: dict[PurePosixPath, PurePosixPath] = {}
         files = [(file, node, path) for node in nodes for file, path in node.written.items()]
-        files.sort(key=lambda entry: entry[0].modified_s)
+        files.sort(key=lambda entry: entry[0].modified_s)  # oldest first, so later files win
         for file, node, path in files:
             checkpoint = _checkpoint_of(path)
             if checkpoint is None:
@@ -233,6 +243,7 @@ class OutputFolder:
             return
         self._create()
         targets = {file: self.root / node.written[file] for file in files}
+        # An existing file takes no room: it isn't replaced, but only compared with the site's.
         new = [file for file in files if not os.path.lexists(targets[file])]
         room_bytes = spare_bytes(self.root)
         too_large = set()
@@ -275,7 +286,8 @@ def _last_large_write_s(nodes: Sequence[Node]) -> float:
 
 def _checkpoint_of(path: PurePosixPath) -> PurePosixPath | None:
     """The checkpoint folder that contains a path in the output folder, if any."""
-    folders = path.parents[:-2]  # skip the site's folder: a site may be called step-1
+    # The last two parents are the site's folder and ".". Skip them: a site may be called step-1.
+    folders = path.parents[:-2]
     return next((folder for folder in folders if CHECKPOINT.fullmatch(folder.name)), None)
 
 

@@ -2,17 +2,15 @@
 
 `atoll up` builds them in steps (`request.py`, `preparation.py`):
 
-    syncer_table       completes the syncer's table in the run file, for the place chosen for it
-    bare_parts         builds a `Part` from each table: its command, environment and so on
-    routes_to_syncer   chooses how each site connects to the syncer
-    with_keys          adds the invites and keys
+    syncer_candidates   ranks the sites beside which the syncer may run
+    syncer_table        completes the run file's [syncer] table, for the place chosen for it
+    bare_parts          builds a `Part` from each table: its command, environment and so on
 
-A site reaches the syncer through the run's *store* (a bucket or shared folder), if there is one.
-Otherwise it uses the address in [syncer], or else whatever the syncer's engine offers, such as an
-SSH tunnel.
+`part_access.py` then adds the invites and keys.
 
-A *place* (`on` in the run file) is a machine or cluster, such as "ssh://me@box", and an *engine*
-accesses it. `Places`, `in_parallel` and `naming_errors` help the whole launcher to call engines.
+A *place* (`on` in the run file) is a machine or cluster, such as "ssh://me@box", and
+`places[place]` is the *engine* that accesses it. A run's *store* (`at` in [launch]) is a bucket or
+shared folder. Without one, the run's *log* (its state, with the model) is on the syncer's disk.
 """
 
 from __future__ import annotations
@@ -20,72 +18,21 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
-import tomli_w
 from msgspec import structs
 
-from atoll.common.protocol.addresses import Address, is_loopback, parse_address
-from atoll.common.protocol.invite import Invite, invite_in, read_invite, text_of, write_invite
-from atoll.common.protocol.passes import Role
-from atoll.common.protocol.private import write_private
 from atoll.common.protocol.site import KEEPS_OFF_HUB, MARKS, WAIT_FOR_OPTIMIZER
 from atoll.common.store.places import is_bucket
 from atoll.core.placeholders import NO_PLACEHOLDERS, divided
 from atoll.core.settings import SettingsError
 from atoll.launcher.atoll_package import brought_for
-from atoll.launcher.config.run_file import read_run_file, to_plain
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder
 from atoll.launcher.config.sites import HERE, SitesFile, SiteTable
-from atoll.launcher.engines import USE_BUCKET, Engine, engine_at
-from atoll.launcher.engines.calls import EngineError, PartError
-from atoll.launcher.node.part import Part, SshTunnel
-from atoll.launcher.node.tunnel import new_key, public_key
+from atoll.launcher.engines import USE_BUCKET, Engine
+from atoll.launcher.node.part import Part
+from atoll.launcher.places import Places
 from atoll.syncer.settings import SyncerSettings
-from atoll.threads import thread_pool
-
-MAX_PARALLEL_CALLS = 8
-"""How many engines are called in parallel. An SSH server refuses more than ten logins at once."""
-T = TypeVar("T")
-R = TypeVar("R")
-
-
-class Places:
-    """The engines of a run, by place. Each is created when it is first needed."""
-
-    def __init__(self, run: str, folder: RunFolder) -> None:
-        self._run, self._folder = run, folder
-        self._engines: dict[str, Engine] = {}
-
-    def __getitem__(self, place: str) -> Engine:
-        if place not in self._engines:
-            self._engines[place] = engine_at(place, self._run, self._folder)
-        return self._engines[place]
-
-    def close(self) -> None:
-        """Close the connections of all engines."""
-        for engine in self._engines.values():
-            engine.close()
-
-
-def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Map `function` over `items` in threads. An error is only raised once all calls are over."""
-    with thread_pool("engine", MAX_PARALLEL_CALLS) as threads:
-        calls = [threads.submit(function, item) for item in items]
-    return [call.result() for call in calls]
-
-
-@contextmanager
-def naming_errors(names: str, place: str) -> Iterator[None]:
-    """Add the parts' names and their place to any EngineError that is raised in this context."""
-    try:
-        yield
-    except EngineError as error:
-        raise PartError(names, place, error) from error
 
 
 def syncer_candidates(file: SitesFile, places: Places) -> list[SiteTable]:
@@ -142,7 +89,7 @@ def with_earlier_setup(syncer: Part, engine: Engine) -> Part:
     borrowed that site's environment.
     """
     before = engine.read_syncer()
-    # `brought` describes the copy of Atoll that is uploaded, and which Python runs that copy.
+    # `brought` describes the uploaded copy of Atoll, and `trainer` the Python that runs that copy.
     if before is None or not (syncer.brought and before.brought):
         return syncer
     table = replace(syncer.table, setup=before.table.setup, folder=before.table.folder)
@@ -158,26 +105,31 @@ def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
     takes part.
     """
     prices = {site.name: site.price_per_hour for site in file.sites if site.price_per_hour}
+    # Move the machines that are always paid for out of `prices`.
     machine_prices = {
         site.name: prices.pop(site.name)
         for site in file.sites
         if site.name in prices and places[site.on].is_always_paid
     }
-    total = file.syncer.price_per_hour + sum(machine_prices.values())
-    return {"price_per_hour": total, "machine_prices": machine_prices, "site_prices": prices}
+    always_paid_per_hour = file.syncer.price_per_hour + sum(machine_prices.values())
+    return {
+        "price_per_hour": always_paid_per_hour,
+        "machine_prices": machine_prices,
+        "site_prices": prices,
+    }
 
 
 def bare_parts(
-    file: SitesFile, syncer: SiteTable, run: SyncerSettings, places: Places
+    file: SitesFile, syncer: SiteTable, settings: SyncerSettings, places: Places
 ) -> list[Part]:
     """The syncer followed by the sites, still without invites and secrets. Raises SettingsError."""
-    syncer_part = _bare_part(file, syncer, run, places, is_syncer=True)
-    sites = [_bare_part(file, site, run, places, is_syncer=False) for site in file.sites]
+    syncer_part = _bare_part(file, syncer, settings, places, is_syncer=True)
+    sites = [_bare_part(file, site, settings, places, is_syncer=False) for site in file.sites]
     return [syncer_part, *sites]
 
 
 def _bare_part(
-    file: SitesFile, table: SiteTable, run: SyncerSettings, places: Places, is_syncer: bool
+    file: SitesFile, table: SiteTable, settings: SyncerSettings, places: Places, is_syncer: bool
 ) -> Part:
     """Build one part from its table in the run file. Raises SettingsError."""
     engine = places[table.on]
@@ -185,6 +137,7 @@ def _bare_part(
         if getattr(table, key) and key not in engine.supported_keys:
             raise SettingsError(f"{table.name}: `{key}` means nothing on {table.on}: remove it")
     is_here = table.on == HERE
+    # -P keeps modules in the user's working folder from hiding those that Atoll imports.
     atoll_command = (sys.executable, "-P", "-m", "atoll") if is_here else ("atoll",)
     env = dict(table.env)
     if table in file.sites[1:]:  # only the first site may push to the Hugging Face Hub
@@ -199,8 +152,9 @@ def _bare_part(
         training_command = host.command if host else ""
     else:
         training_command = table.command
-        # Fill in placeholders such as {batch:8}, which is divided among the M sites.
-        command, placeholders = divided(table.command, run.protocol.M)
+        # Fill in placeholders such as {batch:8}, which is divided among the sites.
+        num_expected_sites = settings.protocol.M
+        command, placeholders = divided(table.command, num_expected_sites)
         if placeholders != NO_PLACEHOLDERS:
             command = shlex.join(shlex.split(command))
             env[MARKS] = placeholders.to_text()  # tells the learner what was filled in
@@ -223,7 +177,7 @@ def _bare_part(
         table=table,
         max_alone_s=file.launch.max_alone_s,
         has_store=bool(file.launch.at),
-        port=run.service.port,
+        port=settings.service.port,
         atoll=atoll_command,
         brought=atoll_copy,
     )
@@ -247,88 +201,3 @@ def read_secrets(file: SitesFile) -> dict[str, str]:
                 f"all sites need the secret {name}, but it isn't set here: export {name}=..."
             )
     return {name: os.environ[name] for name in file.launch.secrets}
-
-
-def routes_to_syncer(
-    syncer: Part, sites: list[Part], places: Places
-) -> dict[str, Address | SshTunnel]:
-    """How each site reaches the syncer, by the site's name. Empty if the run has a store."""
-    if syncer.has_store:
-        return {}
-    routes: dict[str, Address | SshTunnel] = {}
-    for part in sites:
-        if syncer.table.address and part.table.on != syncer.table.on:
-            routes[part.name] = parse_address(syncer.table.address)
-            continue
-        with naming_errors(part.name, part.table.on):
-            routes[part.name] = places[syncer.table.on].route_to_syncer(
-                syncer.port, places[part.table.on]
-            )
-    return routes
-
-
-def with_keys(
-    syncer: Part, sites: list[Part], routes: dict[str, Address | SshTunnel], engine: Engine
-) -> list[Part]:
-    """Give each site its own invite and route, and the syncer the run's keys and settings.
-
-    `engine` is the syncer's engine. Returns the syncer followed by the sites.
-    """
-    folder = engine.folder
-    invite = read_invite(folder.invite)
-    tunnel_key = ""  # the private SSH key for all sites' tunnels; empty if none can be opened
-    if engine.takes_tunnels and not syncer.has_store:
-        if not folder.tunnel_key.exists():
-            write_private(folder.tunnel_key, new_key().encode())
-        tunnel_key = folder.tunnel_key.read_text()
-    host = _listening_host(syncer, routes, engine)
-    keyed = [_syncer_with_keys(syncer, folder, host, tunnel_key)]
-    for site in sites:
-        route = routes.get(site.name)
-        site_invite = replace(invite, pass_=_own_invite(folder, site.name).pass_)
-        if isinstance(route, Address):
-            site_invite = replace(site_invite, addresses=(route,))
-        tunnel = structs.replace(route, key=tunnel_key) if isinstance(route, SshTunnel) else None
-        keyed.append(structs.replace(site, invite=text_of(site_invite).decode(), tunnel=tunnel))
-    return [structs.replace(part, run_id=invite.run_id) for part in keyed]
-
-
-def _listening_host(syncer: Part, routes: dict[str, Address | SshTunnel], engine: Engine) -> str:
-    """The interface that the syncer listens on: loopback, unless sites connect directly."""
-    is_in_cluster = not (engine.on == HERE or engine.takes_tunnels)
-    has_remote_callers = any(
-        isinstance(route, Address) and not is_loopback(route.host) for route in routes.values()
-    )
-    needs_open_port = bool(syncer.table.address) or is_in_cluster or has_remote_callers
-    return "0.0.0.0" if needs_open_port and not syncer.has_store else LOOPBACK
-
-
-def _syncer_with_keys(syncer: Part, folder: RunFolder, host: str, tunnel_key: str) -> Part:
-    """Add the run's keys and settings to the syncer, and the public key of the sites' tunnels."""
-    keys = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
-    paths = (*keys, folder.earlier_account)
-    files = {
-        str(path.relative_to(folder.root)): path.read_text() for path in paths if path.exists()
-    }
-    run = read_run_file(folder.resolved).with_table("service", host=host)
-    settings = tomli_w.dumps(to_plain(run))
-    authorized = public_key(tunnel_key) if tunnel_key and not syncer.table.address else ""
-    return structs.replace(syncer, public_key=authorized, settings=settings, files=files)
-
-
-def with_relay(part: Part, port: int) -> Part:
-    """Change a site to reach the syncer through the relay (`relay.py`), at this local port."""
-    invite = replace(
-        invite_in(part.invite.encode(), Path(part.name)), addresses=(Address(LOOPBACK, port),)
-    )
-    return structs.replace(part, invite=text_of(invite).decode(), tunnel=None, is_relayed=True)
-
-
-def _own_invite(folder: RunFolder, name: str) -> Invite:
-    """The invite that is only valid for the site `name`. It is created on first use."""
-    path = folder.own_invite(name)
-    if not path.exists():
-        path.parent.mkdir(parents=True, exist_ok=True)
-        invite = read_invite(folder.invite)
-        write_invite(path, invite.with_pass(folder.own_secret(), name, Role.TRUSTED))
-    return read_invite(path)

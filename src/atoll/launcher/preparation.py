@@ -12,7 +12,8 @@ longer names, is *left off*.
     remove_left_off   remove the parts that are no longer in the run
     routes.connect    once the syncer runs, check that each site reaches it (`site_routes.py`)
 
-The parts are kept in `LaunchCore.parts`, where the later steps read them.
+The parts are kept in `LaunchCore.parts`, where the later steps read them. The *run's folder* is on
+this machine, and has the run's keys and settings. The *working folder* has the user's code.
 """
 
 from __future__ import annotations
@@ -30,18 +31,14 @@ from atoll.launcher.core import LaunchCore
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
-from atoll.launcher.parts import (
-    Places,
-    naming_errors,
-    read_secrets,
-    routes_to_syncer,
-    with_earlier_setup,
-    with_keys,
-)
+from atoll.launcher.part_access import routes_to_syncer, with_keys
+from atoll.launcher.parts import read_secrets, with_earlier_setup
 from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.places import Places, naming_errors
 from atoll.launcher.request import LaunchRequest
 from atoll.launcher.rescue import LogLostError, rescue
 from atoll.launcher.site_routes import SiteRoutes
+from atoll.launcher.syncer_place import place_syncer
 from atoll.launcher.working_folder import pack_working_folder
 from atoll.syncer.settings import SyncerSettings
 
@@ -61,6 +58,7 @@ class Preparation:
         self._places = places
         self._core = core
         self._say = say
+        """`say(who, what)` shows the user a sentence about a part or the run."""
         self._errors = CollectedErrors(say)
         """Each step raises these before it ends, except that `make_parts` may leave a new run's
         errors for `install` to raise."""
@@ -72,6 +70,7 @@ class Preparation:
         """The parts whose files this command has begun to upload. A rollback removes them."""
         upload = partial(self._upload, packed_folder=None)
         self.routes = SiteRoutes(request, places, core, say, self._errors, upload)
+        """Checks the sites' routes to the syncer, and uploads a site again if its route changes."""
 
     @cached_property
     def _survey(self) -> PlaceSurvey:
@@ -92,7 +91,7 @@ class Preparation:
         request.check_folder()
         yield "checking the sites"
         self._survey.poll_named_and_earlier(request.file)
-        syncer_place, why_log_is_lost = self._survey.place_syncer(request.file)
+        syncer_place, why_log_is_lost = place_syncer(self._survey, request.file)
         settings = self._build_and_check_parts(syncer_place)
         # If only a site's place has failed, a new run goes on to install on the other machines,
         # so that the user learns about their errors too. A run that exists is left untouched.
@@ -106,7 +105,7 @@ class Preparation:
             # The settings now come from the rescued model, and the sites have been stopped.
             settings = self._build_and_check_parts(syncer_place)
             self._errors.raise_if_any()
-        self._announce(syncer_place)
+        self._announce_surprises(syncer_place)
         self._complete_parts(settings)
 
     def _rescue_run(self) -> None:
@@ -138,8 +137,10 @@ class Preparation:
             self._say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
         places = self._used_places()
         self._survey.poll_once(places)
-        failed = self._errors.try_all(self._check_place, places)
-        core.drop_parts([name for name, part in core.parts.items() if part.table.on in failed])
+        failed_places = self._errors.try_all(self._check_place, places)
+        core.drop_parts(
+            [name for name, part in core.parts.items() if part.table.on in failed_places]
+        )
         return settings
 
     def _used_places(self) -> tuple[str, ...]:
@@ -168,16 +169,18 @@ class Preparation:
                 )
         core.note_states({part.name: found[part.name] for part in parts if part.name in found})
 
-    def _announce(self, syncer_place: str) -> None:
+    def _announce_surprises(self, syncer_place: str) -> None:
         """Tell the user what they may not expect: a rewritten command, failed places, or where the
         syncer runs.
         """
         # A site has the variable MARKS if its command had placeholders, such as `{batch:8}`.
         parts = self._core.parts.values()
-        filled_in = {part.table.command: part.name for part in parts if MARKS in part.table.env}
-        if filled_in:
-            command, name = next(iter(filled_in.items()))
-            do_commands_differ = len(filled_in) > 1  # as with `{site}`. One example is enough
+        site_of_command = {
+            part.table.command: part.name for part in parts if MARKS in part.table.env
+        }
+        if site_of_command:
+            command, name = next(iter(site_of_command.items()))
+            do_commands_differ = len(site_of_command) > 1  # as with `{site}`. One example is enough
             self._say(name if do_commands_differ else "each site", "runs this command:", command)
         if self._errors.errors:
             names = ", ".join(error.names for error in self._errors.errors)
@@ -202,6 +205,7 @@ class Preparation:
         self._record_places()
         syncer = replace(syncer, places=self._used_places())
         parts = with_keys(syncer, sites, routes, self._places[syncer.table.on])
+        # `adapt` changes nothing, except that `atoll chaos` injects its faults with it.
         core.put_parts(map(self._request.adapt, parts))
         self.routes.restore_relay()
 
@@ -267,7 +271,7 @@ class Preparation:
 
         Places that don't answer are skipped. The next `atoll up` or `atoll down` tries them again.
         """
-        first_run_id = self._folder.run_ids[0]
+        first_run_id = self._folder.run_ids[0]  # unlike the current ID, a rescue doesn't change it
         output = OutputFolder(self._run_name, first_run_id, partial(self._say, ""))
         for part in self._survey.unremoved():
             if part.on in self._survey.unreachable:

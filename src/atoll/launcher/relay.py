@@ -31,7 +31,7 @@ from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port, inv
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.part import Part
 from atoll.launcher.node.tunnel import Forward
-from atoll.launcher.parts import Places
+from atoll.launcher.places import Places
 from atoll.threads import log_crash, new_thread
 
 POLL_S = 1.0

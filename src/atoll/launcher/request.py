@@ -4,6 +4,10 @@
 remote machine. They derive the run's settings and its *parts* (the syncer and the sites) from the
 request, and check and write the run's folder on the user's machine, which holds its keys and
 settings (`config/run_folder.py`).
+
+A *place* (`on` in the run file) is a machine or cluster, such as "ssh://me@box". An *invite* has
+the syncer's address and credentials. The folder gets one when its run is created, so a folder with
+an invite holds an existing run. The run's *log* is the syncer's state, including the model.
 """
 
 from __future__ import annotations
@@ -38,8 +42,9 @@ from atoll.launcher.engines import USE_BUCKET
 from atoll.launcher.experiment import Experiment
 from atoll.launcher.health import REPEAT
 from atoll.launcher.node.part import Part
-from atoll.launcher.parts import Places, bare_parts, prices_of, syncer_candidates, syncer_table
+from atoll.launcher.parts import bare_parts, prices_of, syncer_candidates, syncer_table
 from atoll.launcher.placement import recorded_places
+from atoll.launcher.places import Places
 from atoll.syncer.settings import SyncerSettings
 
 
@@ -48,7 +53,9 @@ class LaunchRequest:
     """A run file, the run's folder, and the options of one `atoll up` command."""
 
     file: SitesFile
+    """The parsed run file: the tables [launch], [syncer] and [[site]], and the run's settings."""
     folder: RunFolder
+    """The run's folder on this machine, which may not exist yet."""
     text: str = ""
     """The run file's text, of which a copy is kept in the run's folder."""
     detaches: bool = False
@@ -77,6 +84,7 @@ class LaunchRequest:
     @property
     def model_to_send(self) -> Path | None:
         """The earlier model that still has to be uploaded to the syncer, if any."""
+        # An earlier `up` may have recorded the model's path, and failed before the upload.
         if self.earlier_model is None and self.folder.earlier_model.exists():
             return Path(self.folder.earlier_model.read_text(encoding="utf-8"))
         return self.earlier_model
@@ -84,11 +92,14 @@ class LaunchRequest:
     def render(self) -> str:
         """The scripts or job descriptions that would be submitted. This contacts no machine."""
         places = Places(self.file.name, self.folder)
-        first = places[syncer_candidates(self.file, places)[0].on].syncer_on
-        place = self.file.syncer.on or dict(recorded_places(self.folder)).get(SYNCER, first)
+        best_host = syncer_candidates(self.file, places)[0]
+        default = places[best_host.on].syncer_on
+        # The user's choice, or else where the syncer has run before, or else beside the best site.
+        place = self.file.syncer.on or dict(recorded_places(self.folder)).get(SYNCER, default)
+        _, parts = self.settings_and_parts(places, place)
         return "\n".join(
             f"# ======== {part.name} on {part.table.on}\n{places[part.table.on].render(part)}"
-            for part in self.settings_and_parts(places, place)[1]
+            for part in parts
         )
 
     def settings_and_parts(
@@ -117,8 +128,9 @@ class LaunchRequest:
         saved = read_run_file(folder.resolved) if folder.resolved.exists() else None
         syncer = syncer_table(file, places, syncer_place)
         default_port = parse_address(syncer.address).port if syncer.address else free_port()
-        # An existing run keeps its expected number of sites, M. With 0, the file's sites count.
-        settings = file.run_file(saved.protocol.M if saved else 0, **prices_of(file, places))
+        # An existing run keeps its expected number of sites. With 0, the file's sites count.
+        num_expected_sites = saved.protocol.M if saved else 0
+        settings = file.run_file(num_expected_sites, **prices_of(file, places))
         # It also keeps its port, which is in its invites.
         port = (saved or settings).service.port or default_port
         if self.store:
@@ -127,12 +139,14 @@ class LaunchRequest:
         return syncer, self._with_earlier_progress(settings, saved)
 
     def _with_earlier_progress(
-        self, run: SyncerSettings, saved: SyncerSettings | None
+        self, settings: SyncerSettings, saved: SyncerSettings | None
     ) -> SyncerSettings:
         """Add the settings that a run takes over from the run that it continues, if any.
 
         They aren't in the run file. They come from the earlier model's note or, once that model has
-        been uploaded, from the run's `saved` settings.
+        been uploaded, from the run's `saved` settings. They are: the share of the run that is done
+        (0 to 1), whether to merge as a new model or a fine-tune, and the kind of training with
+        which the run began (`core/scaling.py`).
         """
         start: StartSetting
         if (model := self.model_to_send) is not None:
@@ -140,17 +154,19 @@ class LaunchRequest:
             # "auto" would take the trained weights for a pretrained model, and merge a run that
             # began with a new model as a fine-tune from now on, which learns more slowly.
             start = "new" if note.merges_as_new else "auto"
-            done = note.share_done
-            training = note.training
+            share_done = note.share_done
+            training_kind = note.training
         elif saved is not None and saved.run.done_before:
             start = saved.run.start
-            done = saved.run.done_before
-            training = saved.run.training_before
+            share_done = saved.run.done_before
+            training_kind = saved.run.training_before
         else:
-            return run
-        if run.run.start != "auto":  # the user has chosen
-            start = run.run.start
-        return run.with_table("run", done_before=done, start=start, training_before=training)
+            return settings
+        if settings.run.start != "auto":  # the user has chosen
+            start = settings.run.start
+        return settings.with_table(
+            "run", done_before=share_done, start=start, training_before=training_kind
+        )
 
     def check_folder(self) -> None:
         """Raise SettingsError unless the run's folder is free, or holds a run that this file can
@@ -166,7 +182,7 @@ class LaunchRequest:
         if invite.store != self.store:
             place = invite.store or "the folder of its syncer"
             raise SettingsError(f"the run's log is in {place}, and can't move: restore [launch] at")
-        if not self.folder.places_file.exists():
+        if not self.folder.places_file.exists():  # only `atoll up` writes this file
             self._check_prepared_by_hand(invite)
 
     def _check_prepared_by_hand(self, invite: Invite) -> None:
@@ -197,7 +213,7 @@ class LaunchRequest:
             raise SettingsError("all sites are revoked: add one, or pass --reinvite SITE")
         return revoked
 
-    def write_folder(self, run: SyncerSettings, syncer: Part, has_remote_parts: bool) -> None:
+    def write_folder(self, settings: SyncerSettings, syncer: Part, has_remote_parts: bool) -> None:
         """Create the run's folder on this machine, or bring it up to date."""
         folder = self.folder
         address = syncer.table.address  # empty unless the user has set one in [syncer]
@@ -206,10 +222,10 @@ class LaunchRequest:
         has_tls = not self.store and (has_remote_parts or bool(address))
         if not folder.invite.exists():  # a new run: create its keys and its invite
             folder.admit(self.file.name, [] if self.store else addresses, has_tls, self.store)
-        if folder.resolved.exists():
-            folder.resume(run)
+        if folder.resolved.exists():  # the run has saved settings: check the new ones against them
+            folder.resume(settings)
         else:
-            folder.begin(run)
+            folder.begin(settings)
         if has_tls:  # an existing run may have been local so far, or had another address
             self._enable_tls(addresses)
         folder.places_file.parent.mkdir(exist_ok=True)
@@ -238,7 +254,8 @@ class LaunchRequest:
         """Record the model that the run continues from, and an unfinished run's time and cost."""
         write_whole(self.folder.earlier_model, str(model.absolute()))
         note = read_note(model)
-        if note.account.at and note.share_done < 1:  # so that the summary covers the whole run
+        has_account = bool(note.account.at)  # `at` is the time up to which it counts; 0 if empty
+        if has_account and note.share_done < 1:  # so that the summary covers the whole run
             account = msgspec.json.encode(note.account.continued_at(time.time()))
             write_whole(self.folder.earlier_account, account.decode())
 

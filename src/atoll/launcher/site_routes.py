@@ -17,7 +17,8 @@ from atoll.launcher.collected_errors import Announcer, CollectedErrors
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import LaunchCore
 from atoll.launcher.node.part import Part
-from atoll.launcher.parts import Places, naming_errors, with_relay
+from atoll.launcher.part_access import with_relay
+from atoll.launcher.places import Places, naming_errors
 from atoll.launcher.relay import end_relay, saved_relay, set_relay, start_relay
 from atoll.launcher.request import LaunchRequest
 

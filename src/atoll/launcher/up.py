@@ -11,21 +11,19 @@ parts to start and how to react to each poll. `cli/up.py` displays the progress 
 
 Repeating the command is safe: parts that already run as requested are left alone. If a new part
 fails before all sites have taken a step, everything that this command has started is stopped again.
-A new run that has merged nothing is then removed as well, apart from its logs.
+A new run that has merged nothing is then removed as well, apart from its logs (`rollback.py`).
 """
 
 from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 from typing import assert_never
 
 from atoll.common.protocol.invite import Invite, read_invite
-from atoll.common.store.disk import write_whole
 from atoll.common.store.log import documents
-from atoll.common.store.log.identity import delete_run
 from atoll.common.watcher import (
     Poll,
     RefusedHereError,
@@ -40,7 +38,7 @@ from atoll.common.watcher import (
 )
 from atoll.core.events import SitesListed
 from atoll.core.reasons import ENDED
-from atoll.deleting import delete_file, delete_if_empty
+from atoll.deleting import delete_file
 from atoll.launcher.config.run_folder import RUNS, invite_at
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import (
@@ -55,23 +53,18 @@ from atoll.launcher.core import (
 )
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import Engine
-from atoll.launcher.engines.calls import EngineError, last_line, printable
+from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.engines.gpus import describe_gpus
 from atoll.launcher.engines.here import Here
-from atoll.launcher.log_excerpts import (
-    NUM_SEARCHED_LINES,
-    crash_excerpt,
-    last_command_lines,
-    latest_line,
-)
+from atoll.launcher.log_excerpts import last_command_lines, latest_line
 from atoll.launcher.node.part import Part, PartState
-from atoll.launcher.outputs import LOG_LINES, remove_part
-from atoll.launcher.parts import Places, in_parallel, naming_errors
+from atoll.launcher.part_logs import PartLogs
 from atoll.launcher.placement import PlaceSurvey
+from atoll.launcher.places import Places, in_parallel, naming_errors
 from atoll.launcher.preparation import Preparation
 from atoll.launcher.progress import Incident, Progress
-from atoll.launcher.relay import end_relay
 from atoll.launcher.request import LaunchRequest
+from atoll.launcher.rollback import Rollback
 from atoll.launcher.syncer_access import reaching, read_saved_status
 from atoll.learner.unedited.guess.command import data_source
 
@@ -79,8 +72,6 @@ ALREADY_UP = (
     "is already up, so nothing was started. If you have changed something that it should use, add "
     "--continue or --new"
 )
-LOGS = RUNS.with_name("logs")
-"""Where the logs of a run are kept if it is removed after a failed start."""
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
 STAGE_LABELS = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
 """What the user sees for a running site's stage, where that differs from the stage's name."""
@@ -94,10 +85,13 @@ class Launch:
     def __init__(self, request: LaunchRequest) -> None:
         self.request = request
         self.name = request.file.name
+        """The run's name."""
         self.folder = request.folder
+        """The run's folder on this machine, with its keys and settings."""
         self.core = LaunchCore(continues=request.continues, repeat=request.repeat)
         self.places = Places(request.file.name, request.folder)
         self.progress = Progress()
+        """What the user sees. `run` changes this one object, and yields it again and again."""
         self.began_s = time.monotonic()
         """The origin of the times shown with messages. It is reset when the syncer is started."""
         self.dashboard = ""
@@ -105,15 +99,18 @@ class Launch:
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
         self._preparation = Preparation(request, self.places, self.core, self.say)
-        self._shown_errors: set[str] = set()
-        """The last line of each traceback that has been shown, so that it is only shown once."""
+        self._logs = PartLogs(self.core, self.places, self.say)
+        self._rollback = Rollback(request, self.places, self.core, self._logs, self.say)
         self._stack = ExitStack()
         """Closes tunnels and connections when `run` ends."""
         self._watcher: Watcher | None = None
         """Polls the syncer. None until the syncer is first polled."""
 
     def say(self, name: str, what: str, output: str = "") -> None:
-        """Add a message for the user. It may quote a remote machine, so it is sanitized."""
+        """Add the message "`name` `what`" for the user, with `output` below it.
+
+        It may quote a remote machine, so it is sanitized.
+        """
         at_s = time.monotonic() - self.began_s
         self.progress.incidents.append(Incident(at_s, name, printable(what), printable(output)))
 
@@ -126,7 +123,7 @@ class Launch:
                 try:
                     yield from self._start()
                     self.request.save_experiment()
-                    self._delete_old_logs()
+                    self._rollback.delete_old_logs()
                 except Exception:
                     yield from self._roll_back()
                     raise
@@ -140,6 +137,7 @@ class Launch:
                 raise
 
     def _set_doing(self, what: str) -> Progress:
+        """Show `what` as the current step, and return the progress for the caller to yield."""
         self.progress.doing = what
         return self.progress
 
@@ -149,7 +147,7 @@ class Launch:
         """Prepare and start the syncer and the sites, and wait until the sites train."""
         core, preparation = self.core, self._preparation
         yield from map(self._set_doing, preparation.make_parts())
-        self._tie_local_parts()
+        self._stop_local_parts_at_exit()
         to_start = core.parts_to_start()
         syncer = core.parts[SYNCER]
         if syncer not in to_start and core.has_ended:  # an unchanged run that has finished
@@ -208,7 +206,8 @@ class Launch:
         """
         core = self.core
         commands = [shlex.split(core.parts[name].table.command) for name in core.sites]
-        has_own_data = len({data_source(words[1:]) for words in commands}) > 1  # their data differ
+        data_sources = {data_source(words[1:]) for words in commands}  # guessed from the arguments
+        has_own_data = len(data_sources) > 1
         has_list_changed = list(core.sites) != core.status.get("listed")
         if starts_sites or core.is_suspended or has_list_changed:
             tell_sites(watcher.invite, SitesListed(tuple(core.sites), has_own_data, core.continues))
@@ -242,17 +241,18 @@ class Launch:
             return
         from atoll.launcher.model_upload import send_model  # deferred: torch takes seconds
 
-        done = read_note(model).share_done
-        where = f"at {done:.0%} of its length" if done < 1 else "for its whole length"
+        share_done = read_note(model).share_done
+        where = f"at {share_done:.0%} of its length" if share_done < 1 else "for its whole length"
         self.say("run", f"goes on from {model.name}, {where}")
-        for share in send_model(model, invite):
-            self.progress.last_lines[SYNCER] = f"has received {share:.0%} of {model.name}"
+        for share_sent in send_model(model, invite):
+            self.progress.last_lines[SYNCER] = f"has received {share_sent:.0%} of {model.name}"
             yield self.progress
         self.progress.last_lines.clear()
         delete_file(self.folder.earlier_model)
 
     def _revoke_removed_sites(self, invite: Invite) -> None:
         """Revoke the invites of removed sites, and tell the syncer that they won't come back."""
+        # Each site's invite is at LEARNERS_FOLDER/NAME/run.invite.
         learners_folder = self.folder.own_invite("*").parents[1]
         for path in learners_folder.glob("*/run.invite"):
             name = path.parent.name
@@ -302,88 +302,12 @@ class Launch:
             self.say("run", f"can be viewed {how}")
 
     def _roll_back(self) -> Iterator[Progress]:
-        """After a failed start, stop what this command has started. Remove a new run without a
-        model.
-        """
-        started = [self.core.parts[name] for name in self.core.started]
-        if started:
-            yield self._set_doing("stopping what was started")
-        sites = [part for part in started if not part.is_syncer]
-        were_stopped = in_parallel(lambda part: self._attempt(self._stop, part), sites)
-        may_have_merged = bool(sites) and self._may_have_merged()  # ask while the syncer still runs
-        were_stopped += [self._attempt(self._stop, part) for part in started if part.is_syncer]
-
-        # Keep a run that continues an earlier model, or the next `up` would start from scratch.
-        has_earlier_model = self.request.earlier_model is not None or bool(self.folder.earlier_ids)
-        # If the syncer itself has stopped the sites at the start, its merges aren't worth keeping.
-        has_model = has_earlier_model or (may_have_merged and not self.core.was_stopped)
-        was_created_now = self.core.is_new and self.folder.invite.exists()
-        if was_created_now:
-            is_removed = False
-            if not has_model and all(were_stopped):
-                is_removed = self._remove_new_run(started)
-            if not is_removed:
-                self.say("run", f"is stopped: {self.request.repeat}, or `atoll down {self.name}`")
+        """Undo a failed start."""
+        steps = self._rollback.run(self._watcher, self._preparation.installed)
+        yield from map(self._set_doing, steps)
         yield self.progress
 
-    def _may_have_merged(self) -> bool:
-        """Whether the syncer has merged any training, or doesn't answer so that we can't tell."""
-        if self._watcher is None:
-            return False
-        poll = self._watcher.poll()
-        return not poll.answers or poll.status.get("merged", 0) > 0
-
-    def _remove_new_run(self, started: list[Part]) -> bool:
-        """Remove a stopped run everywhere, except for its logs. Returns whether that succeeded."""
-        self._keep_logs(started)
-        removed = [self._attempt(self._remove, part) for part in self._preparation.installed]
-        if not all(removed):
-            return False
-        end_relay(self.folder)
-        if self.request.store:
-            delete_run(self.request.store, self.folder.run_id)
-        self.folder.delete()
-        return True
-
-    def _attempt(self, action: Callable[[Part], None], part: Part) -> bool:
-        """Call `action`, and return whether it succeeded. If not, tell the user."""
-        try:
-            action(part)
-        except EngineError as error:
-            self.say(part.name, f"may be left on {part.table.on}: {error}")
-            return False
-        return True
-
-    def _stop(self, part: Part) -> None:
-        self.places[part.table.on].stop(part.name)
-
-    def _remove(self, part: Part) -> None:
-        for sentence in remove_part(self.places[part.table.on], part.name):
-            self.say(part.name, sentence)
-
-    def _keep_logs(self, parts: list[Part]) -> None:
-        """Save the parts' logs before the run is removed: they may be all that explains the
-        failure.
-        """
-        folder = LOGS / self.name
-        logs = {part.name: self._log_of(part.name, LOG_LINES) for part in parts}
-        if not any(logs.values()):
-            return
-        with suppress(OSError):
-            folder.mkdir(parents=True, exist_ok=True)
-            write_whole(folder / ".gitignore", "*\n")
-            for name, text in logs.items():
-                write_whole(folder / f"{name}.log", text)
-            self.say("run", f"is removed, because it has hardly begun. Its logs are in {folder}")
-
-    def _delete_old_logs(self) -> None:
-        """Delete the logs that `_keep_logs` saved for an earlier, failed start of this run."""
-        folder = LOGS / self.name
-        for name in (".gitignore", *(f"{part}.log" for part in self.core.parts)):
-            delete_file(folder / name)
-        delete_if_empty(folder, LOGS)
-
-    def _tie_local_parts(self) -> None:
+    def _stop_local_parts_at_exit(self) -> None:
         """Make the parts on this machine stop when this command exits, unless it detaches.
 
         The syncer is exempt if remote sites need it.
@@ -400,7 +324,13 @@ class Launch:
     # ------------------------------------------------------------ driving the core
 
     def _poll_until_next_stage(self) -> Iterator[Progress]:
-        """Poll, and carry out the core's actions, until the core has reached its next stage."""
+        """Poll, and carry out the core's actions, until the core has reached its next stage.
+
+        stage       called by         returns once
+        syncer      `_await_syncer`   the syncer answers
+        sites       `_start_sites`    each started site has taken a step, or is queued
+        following   `run`             no site is running or queued any more
+        """
         core = self.core
         stage = core.stage
         while True:
@@ -426,9 +356,11 @@ class Launch:
     def _observe(self) -> Observation:
         """Poll the syncer, and then the places that the core asks for."""
         poll = self._poll_syncer()
-        pauses_s = {self._engine(name).on: self._engine(name).poll_s for name in self.core.parts}
+        poll_intervals_s = {
+            self._engine(name).on: self._engine(name).poll_s for name in self.core.parts
+        }
         survey = PlaceSurvey(self.places, self.folder)
-        survey.poll_once(self.core.places_to_poll(time.monotonic(), pauses_s))
+        survey.poll_once(self.core.places_to_poll(time.monotonic(), poll_intervals_s))
         errors = {place: str(error) for place, error in survey.unreachable.items()}
         return Observation(
             now_s=time.monotonic(),
@@ -461,30 +393,31 @@ class Launch:
         match action:
             case Show(name, what, lines):
                 self.say(name, what, lines)
-            case Fail("", why):
+            case Fail("", why):  # the whole run has failed, rather than one part
                 raise EngineError(why)
             case Fail(name, why):
-                raise self._error_for(name, why)
+                raise self._logs.error_for(name, why)
             case PartAction():
                 self._carry_out_for_part(action)
             case _:
                 assert_never(action)
 
     def _carry_out_for_part(self, action: PartAction) -> None:
+        """Show something from a part's log, tell the syncer about the part, or stop the part."""
         name, engine = action.name, self._engine(action.name)
         match action.verb:
             case "show_start":
-                self.progress.last_lines[name] = latest_line(self._log_of(name, num_lines=5))
+                self.progress.last_lines[name] = latest_line(self._logs.tail(name, num_lines=5))
             case "show_crash":
-                self._show_crash(name)
+                self._logs.show_crash(name)
             case "show_failure":
-                error = self._error_for(name)
+                error = self._logs.error_for(name)
                 advice = (
                     "" if self.core.has_ended else f". To start it again, {self.request.repeat}"
                 )
                 self.say("site", f"{error}{advice}", error.output)
             case "show_results":
-                lines = last_command_lines(self._log_of(name))
+                lines = last_command_lines(self._logs.tail(name))
                 if lines:
                     self.say(name, "has finished with these lines:", lines)
             case "finish":
@@ -500,35 +433,6 @@ class Launch:
                     engine.stop(name)
                 except EngineError as error:  # the run has succeeded all the same
                     self.say(name, f"isn't needed, but may be left on {engine.on}: {error}")
-
-    def _show_crash(self, name: str) -> None:
-        why = self.core.states[name].node.why
-        output = crash_excerpt(self._log_of(name), why)
-        error = output.rpartition("\n")[2]
-        is_known = error in self._shown_errors  # another site has shown the whole traceback
-        self._shown_errors.add(error)
-        self.say(name, f"has crashed, and is started again: {why}", error if is_known else output)
-
-    def _error_for(self, name: str, why: str = "") -> EngineError:
-        """Build the error for a failed part. Without `why`, its state or log has the reason."""
-        state = self.core.state_of(name)
-        who = f"{name} ({self._engine(name).on})"
-        if not why and (text := self.core.explain_once(state.node.encoded_problem, name)):
-            return EngineError(f"{who}: {text}")  # its log would only repeat the problem
-        log = self._log_of(name)
-        if state.is_active:
-            why = why or state.node.why
-        else:  # the part has exited, and its start script has probably printed why
-            atoll_lines = [line for line in log.splitlines() if "atoll: " in line]
-            printed_reason = last_line(atoll_lines[-1] if atoll_lines else log)
-            why = state.why or printed_reason or "it has stopped"
-        return EngineError(f"{who}: {why}", crash_excerpt(log, why))
-
-    def _log_of(self, name: str, num_lines: int = NUM_SEARCHED_LINES) -> str:
-        """The last lines of a part's log; empty if its place doesn't answer."""
-        with suppress(EngineError):
-            return self._engine(name).logs(name, num_lines)
-        return ""
 
     def _engine(self, name: str) -> Engine:
         return self.places[self.core.parts[name].table.on]

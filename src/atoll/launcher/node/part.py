@@ -14,8 +14,9 @@ Over SSH and on Slurm, the folder also gets a copy of Atoll (`bring.py`). With o
 image or the setup command has to provide Atoll.
 
 Secrets only travel in these files, so they appear in no command line and no scheduler's records.
-The script exits with the codes of `atoll run`, and leaves its exit code in the file `ended`. While
-it runs, `state.json` says how the part is doing (`state.py`).
+The script leaves its exit code in the file `ended`: 0 if the work is over, 2 for a mistake that the
+user has to fix, 75 if it was told to stop, and 1 if it may work later. While it runs, `state.json`
+says how the part is doing (`state.py`).
 """
 
 from __future__ import annotations
@@ -47,7 +48,9 @@ WORK = "work.tgz"
 COPY_NOTES = "copy-notes"
 """The file in which `deleting.sh` reports conflicts between uploaded files and the site's own."""
 CAN_MOVE = "ATOLL_CAN_MOVE"
-"""An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
+"""The environment variable that an engine sets to "1" if it restarts a part after exit code 1,
+perhaps on another machine.
+"""
 STOP_S = 900
 """How long a part gets to exit after SIGTERM. Usually it needs far less: just enough to finish the
 current step and upload its remaining work.
@@ -174,7 +177,8 @@ class Part(msgspec.Struct, frozen=True):
         It is derived from the names, so a site's nodes agree on it without talking, and two sites
         on one machine almost always get different ports.
         """
-        return 10_002 + zlib.crc32(f"{self.run} {self.name}".encode()) % 9998
+        first_port, num_ports = 10_002, 9998
+        return first_port + zlib.crc32(f"{self.run} {self.name}".encode()) % num_ports
 
     def to_files(self, work: bytes | None) -> dict[str, bytes]:
         """The part's files, by name. `work` is the packed working folder, if there is one."""
@@ -295,7 +299,9 @@ class _CopyVariables(NamedTuple):
     trainer_program: str
     """A program such as torchrun, whose `#!` line may name that Python."""
     bring_options: list[str]
-    """The arguments of `bring.py`, which installs Atoll's missing dependencies."""
+    """The arguments of `bring.py`, which installs Atoll's missing dependencies: "trainer" (or
+    "alone" if nothing trains on the machine), followed by the requirements.
+    """
 
 
 def _copy_variables(copy: AtollCopy | None) -> _CopyVariables:
@@ -303,6 +309,7 @@ def _copy_variables(copy: AtollCopy | None) -> _CopyVariables:
     if copy is None:
         return _CopyVariables(folder="", python=[], trainer_program="", bring_options=[])
     trainer = list(copy.trainer)  # empty if nothing trains on this machine
+    # It is either a command that ends in a Python, like `uv run python`, or a program's name.
     is_python_known = bool(trainer and _PYTHON.fullmatch(trainer[-1]))
     return _CopyVariables(
         folder=f"{PACKAGES}/{copy.digest}",
@@ -316,6 +323,7 @@ def _environment_of(part: Part) -> dict[str, str]:
     """The environment variables that are the same on all of a part's nodes, except its secrets."""
     table = part.table
     port = str(part.master_port)
+    # UNDER_UP tells Atoll in the command's processes that `atoll up` has started them.
     env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **table.env}
     if table.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
         env["NNODES"] = env["PET_NNODES"] = str(table.nodes)
@@ -344,5 +352,6 @@ def python_command_of(command: str) -> tuple[str, ...]:
 
 
 _PYTHON = re.compile(r"(.*/)?python[0-9.]*")
+"""Matches a word such as `python` or `.venv/bin/python3.12`."""
 _RUNNERS = ("uv", "poetry", "pdm", "pipenv", "pixi", "hatch", "conda", "mamba", "micromamba")
 """Tools whose `run` subcommand chooses a Python environment."""

@@ -8,7 +8,7 @@ syncer's machine needs no open port besides SSH. There are three uses:
     site ─► user's machine    `reverse_options`, for a site that can't reach the syncer. The user's
                               machine then *relays* its traffic (`launcher/relay.py`)
 
-This module only returns commands and options. `Forward` runs them, and restarts them if they exit.
+The functions only return commands and options. `Forward` runs them, and restarts them if they exit.
 
 Sites log in with a key that is made for the run. The SSH server lets that key reach the syncer's
 port and nothing else (`authorized_line`). The traffic inside the tunnel also uses TLS, because
@@ -41,7 +41,9 @@ from atoll.launcher.node.part import SshTunnel
 from atoll.threads import exit_on_crash, new_thread
 
 CONNECT_S = 5
+"""How long `ssh` tries to connect to one address."""
 SSH = ("ssh", "-T", "-oBatchMode=yes", f"-oConnectTimeout={CONNECT_S}", "-oServerAliveInterval=5")
+"""`ssh` without a terminal or prompts. It notices a dead connection, and then exits."""
 WAIT_FOR_STDIN = "cat >/dev/null"
 """The remote command of a tunnel. It exits when the process that opened the tunnel dies."""
 BEAT_S = 5.0
@@ -100,11 +102,12 @@ def heartbeat_command() -> str:
     return f"exec bash -c {shlex.quote(scripts.one_line('wait_for_beats.sh'))}"
 
 
-def _shielded_ssh() -> list[str]:
+def _ssh_ignoring_sigterm() -> list[str]:
     """An `ssh` command that ignores SIGTERM.
 
     Schedulers send SIGTERM to every process, but the learner needs its tunnel to leave the run.
     """
+    # The script runs its arguments. The second "sh" is only its name, $0.
     return ["sh", "-c", scripts.one_line("ignore_signals.sh"), "sh", *SSH]
 
 
@@ -118,7 +121,7 @@ def commands_to_relay(local_port: int, relay_port: int) -> list[list[str]]:
     if not login_node:
         return []
     options = ["-oStrictHostKeyChecking=accept-new", *forward_options(local_port, relay_port)]
-    return [[*_shielded_ssh(), *options, login_node, WAIT_FOR_STDIN]]
+    return [[*_ssh_ignoring_sigterm(), *options, login_node, WAIT_FOR_STDIN]]
 
 
 def tunnel_commands(
@@ -130,7 +133,7 @@ def tunnel_commands(
     writes the key and the known hosts into `folder`.
     """
     login_options = _write_login_files(tunnel, folder)
-    ssh = [*_shielded_ssh(), *login_options, *forward_options(local_port, syncer_port)]
+    ssh = [*_ssh_ignoring_sigterm(), *login_options, *forward_options(local_port, syncer_port)]
     return [
         [*ssh, *way, "-p", str(ssh_port), host, WAIT_FOR_STDIN]
         for host, ssh_port in tunnel.routes
@@ -158,13 +161,13 @@ def _write_login_files(tunnel: SshTunnel, folder: Path) -> list[str]:
 
 def _ways_to(host: str) -> list[list[str]]:
     """The `ssh` options for each way of reaching `host` from this machine, the preferred first."""
-    direct = list(THROUGH_PROXY) if proxy_for(host) else []
+    from_here = list(THROUGH_PROXY) if proxy_for(host) else []
     login_node = os.environ.get("SLURM_SUBMIT_HOST")
     if not login_node:
-        return [direct]
+        return [from_here]
     # Slurm's compute nodes often have no internet access, so also try a jump via the login node.
     jump = [*SSH, "-oStrictHostKeyChecking=accept-new", "-W", "[%h]:%p", login_node]
-    return [direct, [f"-oProxyCommand={shlex.join(jump)}"]]
+    return [from_here, [f"-oProxyCommand={shlex.join(jump)}"]]
 
 
 class Forward:
@@ -199,10 +202,10 @@ class Forward:
         """Send heartbeats to the process, until it exits or the context is closed."""
         assert process.stdin is not None
         os.set_blocking(process.stdin.fileno(), False)  # not every command reads it
-        beat_s = time.monotonic()
+        last_beat_s = time.monotonic()
         while not self._closing.wait(POLL_S) and process.poll() is None:
-            if time.monotonic() > beat_s + BEAT_S:
-                beat_s = time.monotonic()
+            if time.monotonic() > last_beat_s + BEAT_S:
+                last_beat_s = time.monotonic()
                 with suppress(BrokenPipeError):
                     process.stdin.write(b"\n")
 

@@ -1,0 +1,119 @@
+"""Gives each site what it needs to reach the syncer: a route, an invite, and perhaps an SSH key.
+
+A *part* is the syncer or a site. `parts.py` builds them without any of these. A site's *invite*
+holds the syncer's address and the site's credentials, and its *route* is the first that applies:
+
+    if                                          the site uses
+    the run has a bucket or shared folder       that *store*, and needs no route
+    [syncer] has an address, at another place   that address
+    otherwise                                   what the syncer's engine offers, such as a tunnel
+
+If a site turns out not to reach the syncer, `site_routes.py` changes its route with `with_relay`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import tomli_w
+from msgspec import structs
+
+from atoll.common.protocol.addresses import Address, is_loopback, parse_address
+from atoll.common.protocol.invite import Invite, invite_in, read_invite, text_of, write_invite
+from atoll.common.protocol.passes import Role
+from atoll.common.protocol.private import write_private
+from atoll.launcher.config.run_file import read_run_file, to_plain
+from atoll.launcher.config.run_folder import LOOPBACK, RunFolder
+from atoll.launcher.config.sites import HERE
+from atoll.launcher.engines import Engine
+from atoll.launcher.node.part import Part, SshTunnel
+from atoll.launcher.node.tunnel import new_key, public_key
+from atoll.launcher.places import Places, naming_errors
+
+
+def routes_to_syncer(
+    syncer: Part, sites: list[Part], places: Places
+) -> dict[str, Address | SshTunnel]:
+    """How each site reaches the syncer, by the site's name. Empty if the run has a store."""
+    if syncer.has_store:
+        return {}
+    routes: dict[str, Address | SshTunnel] = {}
+    for part in sites:
+        if syncer.table.address and part.table.on != syncer.table.on:
+            routes[part.name] = parse_address(syncer.table.address)
+            continue
+        with naming_errors(part.name, part.table.on):
+            routes[part.name] = places[syncer.table.on].route_to_syncer(
+                syncer.port, places[part.table.on]
+            )
+    return routes
+
+
+def with_keys(
+    syncer: Part, sites: list[Part], routes: dict[str, Address | SshTunnel], engine: Engine
+) -> list[Part]:
+    """Give each site its own invite and route, and the syncer the run's keys and settings.
+
+    `engine` is the syncer's engine. Returns the syncer followed by the sites.
+    """
+    folder = engine.folder
+    invite = read_invite(folder.invite)
+    tunnel_key = ""  # the private SSH key for all sites' tunnels; empty if none can be opened
+    if engine.takes_tunnels and not syncer.has_store:
+        if not folder.tunnel_key.exists():
+            write_private(folder.tunnel_key, new_key().encode())
+        tunnel_key = folder.tunnel_key.read_text()
+    host = _listening_host(syncer, routes, engine)
+    parts = [_syncer_with_keys(syncer, folder, host, tunnel_key)]
+    for site in sites:
+        route = routes.get(site.name)
+        site_invite = replace(invite, pass_=_own_invite(folder, site.name).pass_)
+        if isinstance(route, Address):
+            site_invite = replace(site_invite, addresses=(route,))
+        tunnel = structs.replace(route, key=tunnel_key) if isinstance(route, SshTunnel) else None
+        parts.append(structs.replace(site, invite=text_of(site_invite).decode(), tunnel=tunnel))
+    return [structs.replace(part, run_id=invite.run_id) for part in parts]
+
+
+def _listening_host(syncer: Part, routes: dict[str, Address | SshTunnel], engine: Engine) -> str:
+    """The interface that the syncer listens on: loopback, unless sites connect directly."""
+    is_in_cluster = not (engine.on == HERE or engine.takes_tunnels)
+    has_remote_callers = any(
+        isinstance(route, Address) and not is_loopback(route.host) for route in routes.values()
+    )
+    needs_open_port = bool(syncer.table.address) or is_in_cluster or has_remote_callers
+    return "0.0.0.0" if needs_open_port and not syncer.has_store else LOOPBACK
+
+
+def _syncer_with_keys(syncer: Part, folder: RunFolder, host: str, tunnel_key: str) -> Part:
+    """Add the run's keys and settings to the syncer, and the public key of the sites' tunnels."""
+    keys = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
+    # `earlier_account` has the time and cost so far, if the run continues an unfinished one.
+    paths = (*keys, folder.earlier_account)
+    files = {
+        str(path.relative_to(folder.root)): path.read_text() for path in paths if path.exists()
+    }
+    saved = read_run_file(folder.resolved).with_table("service", host=host)
+    settings = tomli_w.dumps(to_plain(saved))
+    # With an address of its own, the syncer is reached without tunnels.
+    authorized = public_key(tunnel_key) if tunnel_key and not syncer.table.address else ""
+    return structs.replace(syncer, public_key=authorized, settings=settings, files=files)
+
+
+def with_relay(part: Part, port: int) -> Part:
+    """Change a site to reach the syncer through the relay (`relay.py`), at this local port."""
+    invite = replace(
+        invite_in(part.invite.encode(), Path(part.name)), addresses=(Address(LOOPBACK, port),)
+    )
+    return structs.replace(part, invite=text_of(invite).decode(), tunnel=None, is_relayed=True)
+
+
+def _own_invite(folder: RunFolder, name: str) -> Invite:
+    """The invite that is only valid for the site `name`. It is created on first use."""
+    path = folder.own_invite(name)
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        invite = read_invite(folder.invite)
+        write_invite(path, invite.with_pass(folder.own_secret(), name, Role.TRUSTED))
+    return read_invite(path)

@@ -1,0 +1,134 @@
+"""Chooses the syncer's *place*: the machine or cluster where it runs, such as "ssh://me@box".
+
+The syncer has to be able to read the run's *log*: its state, including the model.
+
+    the log is                                    the syncer
+    not begun yet                                 goes to the best place
+    in a bucket or shared folder                  stays if its place is still named, or else moves
+    on the disk of its place                      stays, even if the user no longer names that place
+    lost: that disk was wiped, or the place is    stays if its place is still named, or else moves.
+    no longer named and doesn't answer            The run needs a rescue (`rescue.py`)
+
+`on` in [syncer] overrides the choice, but can't move the syncer away from a log on its disk.
+
+For example, a run without a bucket has its syncer on machine A, and the user repeats `atoll up`
+with B and C. If A answers, the syncer stays there. If not, it moves to B or C, with a rescue.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from atoll.common.store.log.reader import LOG, has_begun
+from atoll.core.settings import SettingsError
+from atoll.launcher.config.sites import HERE, SYNCER, SitesFile
+from atoll.launcher.engines import Engine
+from atoll.launcher.node.part import syncers_store
+from atoll.launcher.parts import syncer_candidates
+from atoll.launcher.placement import PlaceSurvey
+from atoll.launcher.places import in_parallel
+
+
+class Placement(NamedTuple):
+    """The place chosen for the syncer."""
+
+    place: str
+    why_lost: str = ""
+    """Why the run's log is unavailable, so that the run needs a rescue; empty if it is fine."""
+
+
+def place_syncer(survey: PlaceSurvey, file: SitesFile) -> Placement:
+    """Choose the syncer's place, and find out whether the run's log is lost.
+
+    Call `survey.poll_named_and_earlier` first. Raises SettingsError if the run file would move the
+    syncer away from the log.
+    """
+    named = survey.named_in(file)
+    chosen = file.syncer.on  # empty if the user leaves the choice to Atoll
+    has_store = bool(file.launch.at)
+    if has_store:  # the log is in a bucket or shared folder, so the syncer can run anywhere
+        previous = dict(survey.recorded).get(SYNCER, "")
+        return Placement(_free_choice(survey, file, previous))
+    log_place = _place_of_log(survey, named)
+    if log_place is None:
+        return Placement(chosen or _best_host(survey, file))
+    why_lost = _why_log_is_lost(survey, log_place, named)
+    if why_lost:  # nothing ties the syncer to that place any more
+        return Placement(_free_choice(survey, file, log_place), why_lost)
+    if chosen not in ("", log_place):
+        raise SettingsError(
+            f"the run's log is on {log_place}, so the syncer can't move: restore [syncer] on"
+        )
+    return Placement(log_place)
+
+
+def _free_choice(survey: PlaceSurvey, file: SitesFile, previous: str) -> str:
+    """The place for a syncer that may run anywhere: the user's choice, or else its previous
+    place if that is still named, or else the best one.
+    """
+    if file.syncer.on:
+        return file.syncer.on
+    return previous if previous in survey.named_in(file) else _best_host(survey, file)
+
+
+def _place_of_log(survey: PlaceSurvey, named: list[str]) -> str | None:
+    """The place whose disk should have the run's log; None if no syncer can have begun one."""
+    folder = survey.folder
+    previous = dict(survey.recorded).get(SYNCER)
+    if not previous and folder.resolved.exists() and has_begun(folder.blobs()):
+        previous = HERE  # the syncer was started manually
+    if not previous:
+        return None
+    if previous in named:
+        return previous
+    if not (folder.syncer_ran_flag.exists() or previous in survey.found):
+        return None  # the syncer has never answered, and its machine is gone
+    # The user may have named the same machine with a new address.
+    new_addresses = (place for place in named if survey.has_moved(SYNCER, previous, place))
+    return next(new_addresses, previous)
+
+
+def _why_log_is_lost(survey: PlaceSurvey, place: str, named: list[str]) -> str:
+    """Why the run's log at `place` is lost; empty if it isn't, as far as we know."""
+    if place in survey.unreachable and place not in named:
+        return f"the syncer's machine, {place}, doesn't answer"
+    if place in survey.found and has_lost_log(survey.engines[place], SYNCER in survey.found[place]):
+        return f"the syncer's disk ({place}) no longer has the run's log"
+    return ""
+
+
+def _best_host(survey: PlaceSurvey, file: SitesFile) -> str:
+    """The best place for a new syncer. Of SSH machines, the first that most sites reach."""
+    candidates = syncer_candidates(file, survey.engines)
+    hosts = [survey.engines[site.on].syncer_on for site in candidates]
+    answering = [place for place in dict.fromkeys(hosts) if place in survey.found]
+    if not answering:  # the caller will report this place's error
+        return hosts[0]
+    with_ssh = [place for place in answering if survey.engines[place].takes_tunnels]
+    if file.launch.at or len(with_ssh) < 2:  # no site connects to it, or there is no choice
+        return answering[0]
+    site_places = {site.on for site in file.sites}
+    sites = [survey.engines[place] for place in site_places if place in survey.found]
+    num_reached: dict[str, int] = {}  # for each place, how many sites' places reach it
+    for place in with_ssh:
+        num_reached[place] = sum(in_parallel(survey.engines[place].is_reached_by, sites))
+        if num_reached[place] == len(sites):
+            break
+    return max(num_reached, key=num_reached.__getitem__)
+
+
+def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
+    """Whether the syncer has run before, but the disk at the engine's place lacks the run's log.
+
+    `has_syncer_part` says whether the place still knows the syncer. It decides if the engine can't
+    list files.
+    """
+    folder = engine.folder
+    if not folder.syncer_ran_flag.exists():
+        return False
+    if engine.on == HERE:
+        return not has_begun(folder.blobs())
+    nodes = engine.files(SYNCER)
+    if not nodes:  # this engine can't list the syncer's files
+        return not has_syncer_part
+    return not nodes[0].has_files_in(syncers_store(engine.run, folder.run_id) / LOG)
