@@ -24,7 +24,7 @@ from rich.table import Table
 from atoll.cli.output import AsJson, print_json, table_console
 from atoll.cli.quantities import parse_count, short_duration
 from atoll.core.ids import USUAL
-from atoll.core.method.intervals import WITH_BITS, bottleneck, shown_links
+from atoll.core.method.interval_texts import WITH_BITS, bottleneck, shown_links
 from atoll.core.quality import ROUND_TRIALS, is_short, outlook
 from atoll.core.settings import SettingsError, usual_H
 from atoll.core.wording import shown_speed

@@ -243,9 +243,9 @@ class LearnerCore:
             case msg.News():
                 self._on_news(event)
             case ev.Uploaded():
-                self._fragments.uploaded(event)
+                self._fragments.uploads.uploaded(event)
             case ev.UploadFailed():
-                self._fragments.upload_failed(event)
+                self._fragments.uploads.upload_failed(event)
             case ev.Fetched():
                 self._fragments.downloads.fetched(event)
                 if not self._out.refused:
@@ -346,7 +346,7 @@ class LearnerCore:
             )
             self._out.add(fx.Say(asking, Reason("asks")))
             return
-        sending, sent = self._fragments.pseudo_gradients()
+        sending, sent = self._fragments.uploads.pseudo_gradients()
         report = msg.LearnerReport(
             *header,
             incarnation=state.incarnation,

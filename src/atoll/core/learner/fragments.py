@@ -7,7 +7,7 @@ Work is *open* until it is in a pseudo-gradient. A `Holding` is the learner's st
 fragment. `LearnerCore` drives these stages:
 
     the syncer calls          `_on_call`       -> order a cut          `_order_cuts`
-    the loop copied it        `_on_cut_taken`  -> upload it            `_order_uploads`
+    the loop copied it        `_on_cut_taken`  -> upload it            `uploads.py`
     a version is announced    `_on_version`    -> download it          `downloads.py`
     the version has arrived                    -> order the install    `_order_installs`
     the loop installed it     `_on_installed`  -> count the tokens     `ledger.py`
@@ -20,6 +20,9 @@ after every event and orders whatever is possible by then.
 An install normally *carries* unmerged work over to the new version (`install_rule.py`). So if the
 syncer refuses a pseudo-gradient, nothing is lost: the next one includes the same work. A learner
 that is leaving has no next round, so it cuts without being called (`last_cut.py`).
+
+Rounds and pseudo-gradients are numbered from 1, so 0 means none. Versions are numbered from 0, so
+-1 means none.
 """
 
 from __future__ import annotations
@@ -27,37 +30,40 @@ from __future__ import annotations
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
-from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
-from atoll.core.ids import PseudoGradient, PseudoGradientId
+from atoll.core.ids import PseudoGradientId
 from atoll.core.learner import install_rule, last_cut
 from atoll.core.learner.downloads import LearnerDownloads, is_too_stale
 from atoll.core.learner.state import (
     JOINING,
     LAST_CUT,
     LEAVING,
-    NON_FINITE,
     TRAINING,
     Holding,
     LearnerState,
     Transfer,
 )
+from atoll.core.learner.uploads import LearnerUploads
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 
 MAX_QUEUED_UPLOADS = 2
 """One upload is being sent and one is ready. More would only go stale."""
-LATE_CODES = ("too_old", "stale")
-"""Reason codes for work that arrived too late."""
+
+
+def _versions_behind(holding: Holding) -> int:
+    """How many versions the downloaded one is ahead of the installed one."""
+    return holding.fetched - holding.base
 
 
 class LearnerFragments:
-    """Orders cuts and installs, uploads pseudo-gradients, and records what became of the work."""
+    """Orders cuts and installs, and records what became of the work."""
 
     def __init__(self, settings: ProtocolSettings, state: LearnerState, out: fx.Outbox):
         self.settings = settings
         self.state = state
         self.downloads = LearnerDownloads(settings, state, out)
+        self.uploads = LearnerUploads(settings, state, out)
         self._out = out
 
     @property
@@ -69,7 +75,7 @@ class LearnerFragments:
         self.downloads.order_fetches()
         self._order_installs()
         self._order_cuts()
-        self._order_uploads()
+        self.uploads.order_uploads()
 
     # ------------------------------------------------------------ news from the syncer
 
@@ -79,6 +85,7 @@ class LearnerFragments:
             return False
         if news.merged_number >= self.state.next_number or news.merged_in > news.version:
             return False  # that pseudo-gradient or version doesn't exist yet
+        # tau is the steps from a call to the install, and H the steps between two merges.
         fixed_tau = 1 if self.settings.tau == "auto" else self.settings.tau
         return 1 <= news.tau <= max(self.settings.H, fixed_tau)
 
@@ -92,7 +99,7 @@ class LearnerFragments:
         for fragment in news.fragments:
             self._on_version(fragment)
         for fate in news.fates:
-            self._on_fate(fate)
+            self.uploads.on_fate(fate)
         for fragment in news.fragments:
             self._on_call(fragment)
 
@@ -104,19 +111,6 @@ class LearnerFragments:
             holding.announced_s = self._now_s
         if news.merged_in > holding.merged_in:
             holding.merged_number, holding.merged_in = news.merged_number, news.merged_in
-
-    def _on_fate(self, fate: msg.Fate) -> None:
-        """The syncer has refused a pseudo-gradient, or wants it resent."""
-        holding = self.state.holding(fate.fragment)
-        if holding is None or holding.ledger.find(fate.number) is None:
-            return
-        if fate.code == msg.WANTED:  # the syncer was restarted and has lost the bytes
-            if self.state.transfer(fate.number) is None:
-                self.state.transfers.append(Transfer(fate.fragment, fate.number))
-            return
-        if holding.base < holding.merged_in and fate.number <= holding.merged_number:
-            return  # the pseudo-gradient was merged, and installing that version will settle it
-        self._drop(fate.fragment, fate.number, Reason(fate.code, fate.sentence))
 
     def _on_call(self, news: msg.FragmentNews) -> None:
         """Record that the syncer wants a pseudo-gradient, unless this call is already answered."""
@@ -148,7 +142,7 @@ class LearnerFragments:
         """
         limit = self.settings.installs_at_a_boundary(self.state.tau)
         if self.state.phase == JOINING:
-            limit = self.settings.P
+            limit = self.settings.P  # all fragments: there is no training to delay yet
         ordered = [holding for holding in self.state.holdings if holding.install is not None]
         num_free = limit - len(ordered)
         # A version is installed once it is downloaded and announced. Version 0 needn't be announced
@@ -158,7 +152,7 @@ class LearnerFragments:
             for holding in self.state.holdings
             if holding.install is None and holding.base < holding.fetched <= max(0, holding.latest)
         ]
-        waiting.sort(key=lambda each: (each.base - each.fetched, each.announced_s, each.number))
+        waiting.sort(key=lambda each: (-_versions_behind(each), each.announced_s, each.number))
         for holding in waiting:
             if num_free <= 0:
                 return
@@ -186,10 +180,10 @@ class LearnerFragments:
             self._out.note(order.reason.code, text)
         holding.install = None
         holding.base = order.version
-        if order.merged_number:
+        if order.merged_number:  # the version contains this pseudo-gradient of ours
             for pseudo_gradient in holding.ledger.merge(order.merged_number):
                 code = "merged" if pseudo_gradient.id.number == order.merged_number else "replaced"
-                self._forget(pseudo_gradient, Reason(code))
+                self.uploads.forget(pseudo_gradient, Reason(code))
             # The merge also settles any later pseudo-gradient, whose work is then open again.
             last_cut.request(holding, self.state)
         if order.rule == "set":  # the install has overwritten the learner's unmerged work
@@ -228,6 +222,7 @@ class LearnerFragments:
             self._out.add(fx.CutOrder(holding.number, holding.cut, reason, holding.cut_coding))
 
     def _num_cuts(self) -> int:
+        """How many cuts are ordered, but not taken yet."""
         return len([holding for holding in self.state.holdings if holding.cut is not None])
 
     def _can_cut(self, holding: Holding) -> bool:
@@ -235,7 +230,7 @@ class LearnerFragments:
         if not holding.call or holding.cut is not None:
             return False
         if holding.next_base < 0 or not self.state.has_run_begun:
-            return False
+            return False  # there is no version to take the difference from yet
         is_merge_uninstalled = (
             holding.ledger.find(holding.merged_number) is not None
             and holding.merged_in > holding.next_base
@@ -246,14 +241,15 @@ class LearnerFragments:
             return False
         # Don't cut what the syncer would refuse as too late. It repeats the call after each
         # refusal, so such pseudo-gradients would fill the uplink.
-        base = self._base_of_next(holding)
-        num_steps = self.state.steps - holding.ledger.origin_step
+        base = self._base_of_next_cut(holding)
+        staleness = holding.latest - base
+        num_unmerged_steps = self.state.steps - holding.ledger.origin_step
         is_too_old = self.settings.is_too_old(
-            holding.latest - base, num_steps, self.state.run.sync_interval
+            staleness, num_unmerged_steps, self.state.run.sync_interval
         )
         return not is_too_old and not is_too_stale(holding, base, self.settings)
 
-    def _base_of_next(self, holding: Holding) -> int:
+    def _base_of_next_cut(self, holding: Holding) -> int:
         """The version that the next pseudo-gradient names as its base.
 
         That is usually the version that is installed after the next boundary. But say that the
@@ -271,7 +267,9 @@ class LearnerFragments:
         """The loop has copied a fragment: record the pseudo-gradient, and queue its upload."""
         state, ledger = self.state, holding.ledger
         holding.cut = None
-        if state.tokens <= ledger.origin or state.steps <= ledger.origin_step:
+        # The ledger's origin is the token count and the step at which the unmerged work begins.
+        has_work = state.tokens > ledger.origin and state.steps > ledger.origin_step
+        if not has_work:
             # An install at this boundary dropped all work. The call stays open for the next step.
             self._out.add(
                 fx.Forget(id, holding.number, Reason("empty", "there is no new work to send"))
@@ -283,7 +281,7 @@ class LearnerFragments:
         ledger.cut(
             id,
             holding.number,
-            base=self._base_of_next(holding),
+            base=self._base_of_next_cut(holding),
             call=0 if holding.call == LAST_CUT else holding.call,
             step=state.steps,
             trained=state.tokens,
@@ -303,88 +301,6 @@ class LearnerFragments:
             holding = self.state.holding(fragment)
             if holding is not None and holding.cut is not None:
                 self._on_cut_taken(holding, holding.cut)
-
-    # ------------------------------------------------------------ uploads
-
-    def pseudo_gradients(self) -> tuple[tuple[PseudoGradient, ...], tuple[PseudoGradient, ...]]:
-        """The pseudo-gradients being uploaded, and the uploaded ones whose fate isn't known yet."""
-        uploading = {transfer.number for transfer in self.state.transfers}
-        sending, sent = [], []
-        for holding in self.state.holdings:
-            for pseudo_gradient in holding.ledger.outstanding:
-                if pseudo_gradient.id.number in uploading:
-                    sending.append(pseudo_gradient)
-                elif pseudo_gradient.id.number > holding.merged_number:  # the others are merged
-                    sent.append(pseudo_gradient)
-        return tuple(sending), tuple(sent)
-
-    def _order_uploads(self) -> None:
-        """Start the queued uploads, except those that are pausing after a failure."""
-        if not self.state.linked:
-            return
-        for transfer in self.state.transfers:
-            if transfer.is_active or transfer.retry_at_s < NEVER:
-                continue
-            pseudo_gradient = self.state.holdings[transfer.fragment].ledger.find(transfer.number)
-            assert pseudo_gradient is not None, "a transfer ends with its pseudo-gradient"
-            transfer.is_active = True
-            self._out.add(fx.Upload(pseudo_gradient, Reason("upload", f"{pseudo_gradient.id}")))
-
-    def uploaded(self, event: ev.Uploaded) -> None:
-        """The syncer has the bytes of a pseudo-gradient."""
-        if self.state.is_mine(event.id.learner, event.id.incarnation):
-            self._end_transfer(event.id.number)
-            # The syncer has accepted the values, so any streak of NaN uploads is over.
-            self.state.num_non_finite = self.state.non_finite_step = 0
-
-    def upload_failed(self, event: ev.UploadFailed) -> None:
-        """An upload failed. Retry later, unless the failure is final or the pseudo-gradient is
-        obsolete.
-        """
-        if not self.state.is_mine(event.id.learner, event.id.incarnation):
-            return
-        transfer = self.state.transfer(event.id.number)
-        if transfer is None:
-            return
-        if event.final:
-            self._drop(transfer.fragment, event.id.number, Reason(event.code, event.why))
-            return
-        transfer.is_active = False
-        transfer.pause_s = next_pause_s(transfer.pause_s, self.settings.retry_s)
-        transfer.retry_at_s = self._now_s + transfer.pause_s
-
-    def _drop(self, fragment: int, number: int, reason: Reason) -> None:
-        """A pseudo-gradient won't be merged. Its work is open again, if the parameters have it."""
-        holding = self.state.holdings[fragment]
-        if holding.install is not None and holding.install.merged_number == number:
-            return  # the pseudo-gradient was merged, and that version is about to be installed
-        pseudo_gradient = holding.ledger.drop(number, reason.code)
-        if pseudo_gradient is None:
-            return
-        self._forget(pseudo_gradient, reason)
-        if reason.code == "counted":  # an earlier pseudo-gradient with some of its work was merged
-            last_cut.request(holding, self.state)
-        # Late work that is still in the parameters goes into the next pseudo-gradient, so it needs
-        # no message. If it is lost after all, `_on_installed` says so.
-        is_carried = reason.code in LATE_CODES and holding.ledger.is_in_parameters(pseudo_gradient)
-        if not is_carried:
-            self._out.note(
-                reason.code,
-                f"{pseudo_gradient.id} was not merged ({pseudo_gradient.tokens:,} tokens): "
-                f"{reason.sentence}",
-            )
-        if reason.code == NON_FINITE:
-            self.state.non_finite_step = self.state.non_finite_step or pseudo_gradient.at_step
-            self.state.num_non_finite += 1
-
-    def _forget(self, pseudo_gradient: PseudoGradient, reason: Reason) -> None:
-        self._end_transfer(pseudo_gradient.id.number)
-        self._out.add(fx.Forget(pseudo_gradient.id, pseudo_gradient.fragment, reason))
-
-    def _end_transfer(self, number: int) -> None:
-        self.state.transfers = [
-            transfer for transfer in self.state.transfers if transfer.number != number
-        ]
 
     # ------------------------------------------------------------ leaving and rejoining
 
@@ -417,7 +333,7 @@ class LearnerFragments:
                 holding.cut = holding.install = None
                 self._out.add(fx.Withdraw(holding.number, reason))
             for pseudo_gradient in holding.ledger.outstanding:
-                self._forget(pseudo_gradient, reason)
+                self.uploads.forget(pseudo_gradient, reason)
 
     # ------------------------------------------------------------ retries
 

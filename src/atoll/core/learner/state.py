@@ -3,7 +3,8 @@
 Only the code in this package changes the state. `core.py` explains the terms with an example. In
 short: a *cut* copies a fragment to make a pseudo-gradient, an *install* applies a merged version,
 and both happen at a *boundary* between two steps. A *life* lasts from when the syncer admits the
-learner until the learner leaves or is timed out.
+learner until the learner leaves or is timed out. The syncer *calls* a fragment to ask for a
+pseudo-gradient of it. Times that end in `_s` are in seconds, and `NEVER` is infinity.
 
 A learner goes through these phases (`NEXT_PHASES`):
 
@@ -91,6 +92,7 @@ class Holding:
     needs_full_fetch: bool = False
     """Download all values next time, because applying the changes gave the wrong digest."""
     fetch_began_s: float = 0.0
+    """When the newest download began."""
     fetch_retry_at_s: float = NEVER
     """When a failed download may be retried."""
     install: InstallOrder | None = None
@@ -109,8 +111,9 @@ class Holding:
     cut: PseudoGradientId | None = None
     """The cut ordered for the next boundary, in answer to `call`."""
     last_cut_origin: int = -1
-    """The value of `ledger.origin` when the last pseudo-gradient was taken."""
+    """The token count at which the work in the newest pseudo-gradient begins; -1 for none."""
     ledger: FragmentLedger = field(default_factory=FragmentLedger)
+    """Which of the learner's tokens are merged, dropped, sent or unsent."""
 
     @property
     def newest_here(self) -> int:
@@ -131,7 +134,9 @@ class Transfer:
     number: int
     """The pseudo-gradient's number."""
     is_active: bool = False
+    """Whether the driver is sending it now."""
     retry_at_s: float = NEVER
+    """When the pause after a failure ends; `NEVER` if it isn't pausing."""
     pause_s: float = 0.0
     """The pause after the last failure. It doubles with each failure."""
 
@@ -174,7 +179,8 @@ class LearnerState:
     news_number: int = 0
     """The number of the newest message from the current syncer."""
     versions: int = 0
-    """The sum, over all fragments, of the newest version number heard of in any life."""
+    """The sum, over all fragments, of the newest version number heard of in any life.
+    It is reported, to expose a syncer that was started from an old copy of the run."""
     num_reports: int = 0
     """How many reports were sent to the syncer. It also numbers them."""
     beat_at_s: float = NEVER
@@ -182,6 +188,7 @@ class LearnerState:
 
     # Fragments and transfers.
     holdings: list[Holding] = field(default_factory=list)
+    """One for each fragment, in order."""
     transfers: list[Transfer] = field(default_factory=list)
     next_number: int = 1
     """The number of the next pseudo-gradient."""
@@ -190,6 +197,7 @@ class LearnerState:
     coding: Coding = USUAL
     """How the syncer wants the next pseudo-gradients to be compressed."""
     link: LinkMeasured = field(default_factory=LinkMeasured)
+    """The newest measurement of the link to the syncer."""
     fetch_s: float = 0.0
     """Smoothed time from the announcement of a version until it is downloaded."""
 
@@ -244,6 +252,7 @@ class LearnerState:
 
     # Leaving.
     leave_why: str = ""
+    """Why the learner is leaving, for people."""
     is_done: bool = True
     """Whether the learner is leaving because its loop ended on its own."""
     settle_at_s: float = NEVER
@@ -270,7 +279,8 @@ class LearnerState:
     @property
     def progress(self) -> RunProgress:
         """The run's progress for the training loop, with the fields that only the learner knows."""
-        settled = self.steps_before + total(self.origins) // len(self.holdings)
+        mean_origin_step = total(self.origins) // len(self.holdings)
+        settled = self.steps_before + mean_origin_step  # as the loop counts its steps
         is_over = bool(self.ended_why)
         return self.run._replace(settled=settled, is_over=is_over, has_begun=self.has_run_begun)
 

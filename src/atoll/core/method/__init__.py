@@ -6,18 +6,20 @@ have arrived, they are merged into the fragment's next *version*. `core/syncer/c
 through one round, and is the best place to start.
 
     Rounds
-      rounds.py         opens and closes rounds, and publishes versions
+      rounds.py         opens and closes rounds
       schedule.py       which fragment is due, by step counts
       quorum.py         which learners a round waits for
       intake.py         keeps or drops the uploaded pseudo-gradients
       admission.py      whether a pseudo-gradient may be merged
       weights.py        a pseudo-gradient's weight and scale
       merge_order.py    the order for one merge, with all weights and credits
+      merge_results.py  publishes new versions, and retries failed merges
       versions.py       updates the state with a finished merge
     Timing
       timing.py         the deadlines of a round, and the gap between two calls
       sync_interval.py  how many steps the network links need for a round
       intervals.py      feeds the measured link speeds to sync_interval.py
+      interval_texts.py explains the sync interval to people
     Learners
       join_requests.py  whether a process may join
       members.py        arriving, leaving and being stopped
@@ -29,7 +31,9 @@ through one round, and is the best place to start.
       news.py           builds the syncer's messages
     The run
       phases.py         the run's phases, from the initial weights to the end
-      ending.py         collects the last work when the run ends
+      initialisers.py   which learners upload the initial weights
+      last_rounds.py    collects the last work when the run ends
+      ending.py         which fragments and sites those last rounds wait for
       state.py          the state that all of these modules share
       journal.py        writes decisions to the log, and reads them back
 

@@ -3,7 +3,7 @@
 When a run is ending, the sites stop training and upload all their unmerged work. Regular rounds
 stop. Instead, each fragment of the model is *called* (requested from the sites) one last time, and
 is merged as soon as no site *owes* it work, which means that all trained steps have arrived.
-`Rounds.collect_last_work` drives this. An example with sites a and b, where b has slow steps:
+`last_rounds.py` drives this. An example with sites a and b, where b has slow steps:
 
      0 s   the run's data is trained, and the sites are told to stop
      1 s   a reports that it has finished its last step, and is asked for the first fragments

@@ -16,7 +16,9 @@ method. `tests/test_structure.py` enforces both. The workload can only log or se
 calls that get a `Recorder`.
 
 Terms: a *life* lasts from when a site's process joins until it leaves. A *record* is a decision
-that is written to the run's log.
+that is written to the run's log. A *term* is one site's pseudo-gradient in a merge of one
+*fragment* of the model. A *guest* is a site that isn't trusted. The run's *length* is how much it
+has to train, in tokens or steps.
 """
 
 from __future__ import annotations
@@ -101,7 +103,7 @@ class Workload(Protocol):
     def finish_data(self, member: MemberView, with_ordered: bool, out: Recorder) -> None:
         """Record which of a site's data has been merged into the model.
 
-        With `with_ordered`, merges that are still under way count as done.
+        With `with_ordered`, merges that are ordered but not on disk yet count as done.
         """
 
     def free_data(self, member: MemberView) -> None:
@@ -143,7 +145,8 @@ class Workload(Protocol):
     def judge(self, stop: Stop, may_retry: bool) -> Ending | None:
         """Decide the run's outcome after its last merge.
 
-        Returns None if the run should train again to make up for lost work.
+        Returns None if the run should train again to make up for lost work, which it only may with
+        `may_retry`.
         """
 
     def next_deadline_s(self) -> float:
@@ -178,7 +181,11 @@ class Workload(Protocol):
     def on_departure(
         self, member: MemberView, has_left: bool, why: str, since_s: float, out: Recorder
     ) -> Fields:
-        """A life is about to end. Returns the fields to add to its `departed` record."""
+        """A life is about to end. Returns the fields to add to its `departed` record.
+
+        With `has_left`, its uploaded work may still be merged. If the site is expected back, it has
+        been missing since `since_s`, because of `why`.
+        """
 
     def on_loop_end(self, member: MemberView, num_unsent_steps: int, out: Recorder) -> None:
         """A site has left because its loop has ended."""
@@ -199,85 +206,92 @@ class Workload(Protocol):
 class Recorder(Protocol):
     """Lets the workload write records, notify sites and log. Implemented by `Journal`."""
 
-    def record(self, kind: str, fields: Fields, reason: Reason, wait: bool) -> None: ...
-    def notify(self, names: Iterable[str]) -> None: ...
-    def note(self, code: str, sentence: str) -> None: ...
-    def refuse(self, who: str, code: str, sentence: str) -> None: ...
+    def record(self, kind: str, fields: Fields, reason: Reason, wait: bool) -> None:
+        """Write a record. It takes effect now or, with `wait`, once it is on disk."""
+
+    def notify(self, names: Iterable[str]) -> None:
+        """Send these sites a message at the end of the current event."""
+
+    def note(self, code: str, sentence: str) -> None:
+        """Log a sentence for people."""
+
+    def refuse(self, who: str, code: str, sentence: str) -> None:
+        """Ignore the current event, which came from `who`, and record why."""
 
 
 class MemberView(Protocol):
-    """A read-only view of one learner. `Member` in `roster.py` documents the fields."""
+    """A read-only view of one life of a learner (`Member` in `roster.py`)."""
 
     name: str
-    incarnation: int
-    state: str
+    incarnation: int  # the life's number
+    state: str  # live, busy, away or left
     connected: bool
-    report: LearnerReport
-    step: int
-    tokens: int
-    step_tokens: float
-    step_s: float
-    came_s: float
-    stepped_s: float
-    merged_s: float
+    report: LearnerReport  # its newest report
+    step: int  # steps in this life
+    tokens: int  # tokens in this life
+    step_tokens: float  # tokens per step in its last merged work; 0 before that
+    step_s: float  # how long a step takes; 0 if unknown
+    came_s: float  # when the site first joined; 0 if it was removed and has rejoined
+    stepped_s: float  # when it last took a step, ended a pause or reconnected
+    merged_s: float  # when its work was last merged, or it last became live
 
     @property
-    def has_stopped(self) -> bool: ...
+    def has_stopped(self) -> bool: ...  # its loop has stopped training
     @property
-    def own_steps(self) -> int: ...
+    def own_steps(self) -> int: ...  # including its process's earlier lives
     @property
     def tokens_per_s(self) -> float: ...
 
 
 class RosterView(Protocol):
-    """A read-only view of all learners. `Roster` in `roster.py` documents the methods."""
+    """A read-only view of all learners (`Roster` in `roster.py`)."""
 
     @property
-    def members(self) -> Mapping[str, MemberView]: ...
-    def present(self, name: str) -> MemberView | None: ...
+    def members(self) -> Mapping[str, MemberView]: ...  # also those that have left
+    def present(self, name: str) -> MemberView | None: ...  # None if it has left
     def current(self, name: str, incarnation: int) -> MemberView | None: ...
-    def everybody(self) -> Sequence[MemberView]: ...
+    def everybody(self) -> Sequence[MemberView]: ...  # all that are present
     def live(self) -> Sequence[MemberView]: ...
     def names(self, state: str) -> tuple[str, ...]: ...
 
 
 class FragmentView(Protocol):
-    """A read-only view of one fragment. `Fragment` in `state.py` documents the fields."""
+    """A read-only view of one fragment (`Fragment` in `state.py`)."""
 
     version: int
-    spent: int
-    leads: dict[str, float]
+    spent: int  # how much of the run's length is merged into this fragment
+    leads: dict[str, float]  # see `Weighed`
 
     @property
-    def needed_steps(self) -> int: ...
+    def needed_steps(self) -> int: ...  # the most that the links needed for a recent round
 
 
 class RunView(Protocol):
-    """A read-only view of the method's state. `MethodState` in `state.py` documents the fields."""
+    """A read-only view of the method's state (`MethodState` in `state.py`)."""
 
     now_s: float
     phase: str
-    proposed: str
+    proposed: str  # the next phase while it is being written to disk, or empty
     outcome: Outcome | None
-    new_site_s: float
-    incarnation: int
-    trained: int
-    spent: int
+    new_site_s: float  # when the newest site joined, or training began if that was later
+    incarnation: int  # the number of the newest life
+    trained: int  # tokens, merged or not
+    spent: int  # how much of the run's length is merged
     usual_step: UsualStep
     interval: SyncInterval
-    is_new_model: bool
-    guests: dict[str, int]
-    asking: dict[str, str]
-    processes: dict[str, str]
+    is_new_model: bool  # the last merge treated the model as trained from scratch
+    guests: dict[str, int]  # the tokens per step that each guest's invite allows, or 0
+    asking: dict[str, str]  # by site, the process whose new life isn't on disk yet
+    processes: dict[str, str]  # each site's most recent process
 
     @property
     def roster(self) -> RosterView: ...
     @property
     def fragments(self) -> Sequence[FragmentView]: ...
     @property
-    def needed_steps(self) -> int: ...
+    def needed_steps(self) -> int: ...  # the maximum over all fragments
     def trusted(self) -> Sequence[MemberView]: ...
-    def joining(self) -> Mapping[str, Fields]: ...
+    def joining(self) -> Mapping[str, Fields]: ...  # trusted sites' records not yet on disk
     def has_quorum(self, settings: ProtocolSettings) -> bool: ...
     def tokens_per_step(self, name: str) -> float: ...
-    def merged_step(self, name: str, with_ordered: bool) -> int: ...
+    def merged_step(self, name: str, with_ordered: bool) -> int: ...  # in every fragment

@@ -3,7 +3,9 @@
 The *sync interval* is the number of steps between two merges of a fragment of the model. It is at
 least H, and longer if a link needs more time. `sync_interval.py` computes it, as a pure function.
 This module gathers the inputs from the learners' reports, stores the result in `state.interval`,
-and logs changes. `update` is called after every report.
+and logs changes. `update` is called after every report. Of the settings, P is the number of
+fragments, M the number of expected sites, and `quorum` the fewest sites that a merge needs.
+`run.up_bytes` and `run.down_bytes` are what one learner transfers in a round of all fragments.
 
 Each learner measures its link only while bytes are moving (`core/meter.py`), so slow steps, an
 evaluation or a crash don't look like a slow link. A longer sync interval widens the gap between two
@@ -24,20 +26,17 @@ once. There are three special cases:
 
 from __future__ import annotations
 
-import math
-
 from atoll.core.arithmetic import median
 from atoll.core.events import NEVER
-from atoll.core.ids import USUAL
 from atoll.core.method.admission import refusal
 from atoll.core.method.interface import Workload
+from atoll.core.method.interval_texts import explanation, link_warnings
 from atoll.core.method.journal import Journal
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
 from atoll.core.method.sync_interval import (
     HEADROOM,
     SiteLink,
-    Speeds,
     SyncInterval,
     Timing,
     interval_for,
@@ -45,8 +44,7 @@ from atoll.core.method.sync_interval import (
 from atoll.core.method.timing import AWAITED_S, quorum_step_s
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
-from atoll.core.troubles import TOO_SLOW, UNSENT, sentence
-from atoll.core.wording import shown_speed
+from atoll.core.troubles import TOO_SLOW, UNSENT
 
 UPDATE_EVERY_S = 0.25
 """How often to recompute the sync interval. Doing it for every report would be too slow with
@@ -55,8 +53,6 @@ hundreds of learners.
 AWAITED_BYTES_S = 100e6 / 8
 """The link speed that is assumed for a site that hasn't joined yet, in bytes per second."""
 MBIT_PER_BYTE = 8e-6
-WITH_BITS = {USUAL: "", "int2": " with 2 bits per value"}
-"""For each coding, the words that follow "a round takes N steps" in messages."""
 LOGGED_CHANGE = 1.5
 """The log mentions the sync interval again when it has changed by this factor."""
 
@@ -74,7 +70,8 @@ def update(
     """
     if not settings.follows_links or not run.up_bytes:
         return False  # this run has a fixed sync interval
-    if state.phase not in (INITIAL, TRAINING) or state.now_s < state.fitted_s + UPDATE_EVERY_S:
+    is_recent = state.now_s < state.fitted_s + UPDATE_EVERY_S
+    if state.phase not in (INITIAL, TRAINING) or is_recent:
         return False
     step_s = quorum_step_s(state, settings)
     if not step_s:
@@ -85,13 +82,15 @@ def update(
     state.serving_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
     before = state.interval
     members = [member for member in state.roster.everybody() if _does_link_count(member, state)]
+    # Case 1 in the module docstring: the download time of a site that hasn't joined yet.
+    awaited_s = run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0
     timing = Timing(
         step_s=step_s,
         shortest_steps=settings.H,
         run_steps=_run_steps(members, workload, step_s),
         merging_s=settings.P * median(state.merges_s),
         num_needed=len(members) if workload.needs_every_site() else settings.quorum,
-        awaited_s=run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0,
+        awaited_s=awaited_s,
         coding_sizes=run.coding_sizes,
         num_fragments=settings.P,
         is_new_model=state.is_new_model,
@@ -108,13 +107,23 @@ def update(
         state.measuring = [
             member.name for member in members if is_being_measured(member, state, settings)
         ]
+    return _is_call_delayed(state)
+
+
+def _is_call_delayed(state: MethodState) -> bool:
+    """Whether a fragment is due, but has to wait for its call."""
     return state.call_at_s < NEVER
+
+
+def _are_links_awaited(state: MethodState) -> bool:
+    """Whether a site joined so recently that the run still expects more sites and measurements."""
+    return state.now_s < state.new_site_s + AWAITED_S
 
 
 def are_calls_paused(state: MethodState) -> bool:
     """Whether a call that is due is being delayed until a link has been measured."""
-    is_waiting = state.phase == TRAINING and state.call_at_s < NEVER
-    return is_waiting and bool(state.measuring) and state.now_s < state.new_site_s + AWAITED_S
+    is_waiting = state.phase == TRAINING and _is_call_delayed(state)
+    return is_waiting and bool(state.measuring) and _are_links_awaited(state)
 
 
 def _has_several_processes(state: MethodState) -> bool:
@@ -136,13 +145,13 @@ def is_being_measured(member: Member, state: MethodState, settings: ProtocolSett
         fragment = state.fragments[pseudo_gradient.fragment]
         has_arrived = fragment.has(pseudo_gradient.id)
         if not has_arrived and refusal(pseudo_gradient, fragment, member, settings) is None:
-            return True
+            return True  # its first upload is under way, and the syncer will accept it
     return False
 
 
 def _awaits_a_site(state: MethodState, settings: ProtocolSettings) -> bool:
     """Whether one of the M expected sites may still join, or has a link that isn't measured yet."""
-    if state.now_s >= state.new_site_s + AWAITED_S:
+    if not _are_links_awaited(state):
         return False
     reports = [member.report for member in state.trusted_live()]
     is_unknown = any(not (report.up_bytes_s or report.down_bytes_s) for report in reports)
@@ -178,7 +187,7 @@ def last_transfers_s(member: Member, run: RunSettings) -> float:
 
     The learner may have to download older versions before it can upload its last work.
     """
-    num_fragments = len(member.through)
+    num_fragments = len(member.through)  # one entry for each fragment
     missed_rounds = member.report.backlog / num_fragments
     return 2 * (_download_s(member, run) * (1 + missed_rounds) + _upload_s(member, run))
 
@@ -195,7 +204,9 @@ def _links_of(
     links = []
     for member in members:
         up_s, down_s = _upload_s(member, run), _download_s(member, run)
+        # `up_s` is for the usual compression, but the site may have been told to use fewer bits.
         relative_size = run.coding_sizes.get(state.interval.up_coding(member.name), 1.0)
+        fragment_upload_s = relative_size * up_s / settings.P
         link = SiteLink(
             member.name,
             up_s,
@@ -204,7 +215,7 @@ def _links_of(
             down_mbit_s=MBIT_PER_BYTE * run.down_bytes / down_s if down_s else 0.0,
             tokens_per_s=speeds.get(member.name, usual_speed),
             missed_rounds=member.report.backlog / settings.P,
-            has_piled_up=_has_piled_up(member, state, relative_size * up_s / settings.P),
+            has_piled_up=_has_piled_up(member, state, fragment_upload_s),
         )
         links.append(link)
     return links
@@ -254,46 +265,3 @@ def _log_changes(
         if name not in before.too_slow:
             out.note(TOO_SLOW, warning)
             out.notify([name])
-
-
-def shown_links(speeds: Speeds) -> dict[str, str]:
-    """For each site, a text with its name, its link's speed, and the speed that it would need."""
-    return {
-        name: f"{name} ({shown_speed(has)}, but it needs {shown_speed(needs)})"
-        for name, (has, needs) in speeds.items()
-    }
-
-
-def link_warnings(interval: SyncInterval) -> dict[str, str]:
-    """A warning for each site whose link is too slow for the rounds, by the site's name."""
-    links = shown_links(interval.too_slow)
-    return {name: sentence(TOO_SLOW, [link]) for name, link in links.items()}
-
-
-def explanation(interval: SyncInterval, H: int) -> str:
-    """A sentence that says why rounds are longer than H or use fewer bits; empty if they don't."""
-    if interval.steps <= H and interval.coding == USUAL:
-        return ""
-    steps = max(H, interval.steps)
-    text = (
-        f"a round takes {steps:,} steps{WITH_BITS[interval.coding]}, because {bottleneck(interval)}"
-    )
-    if interval.link is None and not interval.is_awaiting and steps > H:
-        text += f". For the usual {H}, its cores and disk must be {steps / H:.2g} times as fast"
-    return text
-
-
-def bottleneck(interval: SyncInterval) -> str:
-    """What limits the sync interval, worded so that it can follow "because"."""
-    if interval.is_awaiting:
-        return "a site is yet to join, or to measure its link"
-    if interval.link is None:
-        return "the syncer can't merge faster"
-    for_now = ", until it has caught up" if interval.link.is_catching_up else ""
-    if interval.alike_mbit_s and not for_now:
-        whole, num_sites = math.fsum(interval.alike_mbit_s), len(interval.alike_mbit_s)
-        return (
-            f"of the syncer's link ({shown_speed(whole)} for {num_sites} sites), unless each of "
-            f"theirs has only {shown_speed(whole / num_sites)}"
-        )
-    return f"of {interval.link.name}'s link ({shown_speed(interval.link.mbit_s)}){for_now}"

@@ -9,6 +9,16 @@ run's log. Once it is on disk, `Members.begin_life` makes the learner a *member*
 one, perhaps because two machines have the same host name, it is refused and told what to do. Once a
 process falls silent, its name goes to the newest process that asks for it, and the old process
 can't come back.
+
+A request gets one of these answers:
+
+    admitted          its new life is written to the log              `_admit`
+    already a member  it is told so again                             `_handle_acceptable`
+    refused           for good (wrong model), or for now (run ends)   `_why_refuse`, `_reject`
+    name taken        for good once the other process proves alive    `_refuse_if_name_taken`
+    too far ahead     the syncer has an old copy of the run           `refuse_if_from_newer_copy`
+
+A *guest* is a learner that the run doesn't trust. The *workload* knows the user's training job.
 """
 
 from __future__ import annotations
@@ -59,11 +69,12 @@ class JoinRequests:
         reason = self._why_refuse(report)
         old = self._restarted_member(report)
         if old is not None and (reason is None or reason.code == FINISHING):
-            # The old process won't come back, so stop waiting for its last work. While the run is
-            # ending, the new process gets no answer yet: it asks again after a beat.
+            # The old process won't come back. If the run is ending or that process had stopped
+            # training, only its last work was awaited, so stop waiting. Otherwise its life ends
+            # when the new one begins.
             if self.state.phase == FINISHING:
                 self._members.end_absent_life(old, "a new process has started there")
-                return
+                return  # no answer yet: the new process asks again after a beat
             if old.has_stopped:
                 self._members.end_absent_life(old, "a new process has started there")
         if reason is None:
@@ -77,7 +88,8 @@ class JoinRequests:
         """
         name, state = report.learner, self.state
         is_new_process = not report.incarnation and state.processes.get(name) != report.process
-        may_resume = name not in state.guests and report.layout == self.run.layout
+        has_same_model = report.layout == self.run.layout
+        may_resume = name not in state.guests and has_same_model
         return report.resumes and is_new_process and may_resume
 
     def _restarted_member(self, report: msg.LearnerReport) -> Member | None:
@@ -100,7 +112,8 @@ class JoinRequests:
             return
         if member is not None and self._refuse_if_name_taken(member, report):
             return
-        if self.state.asking.get(report.learner) == report.process:
+        is_being_admitted = self.state.asking.get(report.learner) == report.process
+        if is_being_admitted:
             return  # its new life is being written to disk, and it asks again every beat
         self._admit(report)
 
@@ -142,7 +155,7 @@ class JoinRequests:
                 "the architecture or the frozen parameters differ",
             )
         if reason := state.why_stopped(name, report.process):
-            return reason
+            return reason  # the syncer has stopped this very process before
         if state.stopped_why and self._workload.is_listed(name):
             # This site was started with the others, but was still loading when they were stopped.
             return Reason("stopped", state.stopped_why, state.stopped_problem)
@@ -173,7 +186,8 @@ class JoinRequests:
             rival = Rival(report.process, asked_s=state.now_s)
             state.rivals[member.name] = rival
         is_alive = member.heard_s >= rival.asked_s + beat_s
-        if not is_alive and state.now_s > rival.asked_s + MAX_SILENT_BEATS * beat_s:
+        is_overdue = state.now_s > rival.asked_s + MAX_SILENT_BEATS * beat_s
+        if not is_alive and is_overdue:
             return False
         if is_alive:
             rival.refused_s = state.now_s  # so that the run's status warns about the dispute
@@ -204,12 +218,12 @@ class JoinRequests:
         copies have diverged: version 50 of one is not version 50 of the other.
         """
         state, name = self.state, report.learner
-        known = state.from_newer_copy.get(name)
-        is_known = known is not None and known.process == report.process
+        refused = state.from_newer_copy.get(name)
+        was_refused_before = refused is not None and refused.process == report.process
         versions = total(max(0, fragment.version) for fragment in state.fragments)
         # `epoch` counts the syncer's starts, and `versions` the merges of all fragments.
         is_ahead = report.epoch > state.epoch or report.versions > versions
-        if not is_known and not is_ahead:
+        if not was_refused_before and not is_ahead:
             return False
         remember(
             state.from_newer_copy,
@@ -218,6 +232,6 @@ class JoinRequests:
         )
         reason = Reason(OLD_COPY, sentence(OLD_COPY, [name]))
         self._members.tell_refused(name, report.process, report.incarnation, reason, final=False)
-        if not is_known and name not in state.guests:  # a guest may be lying
+        if not was_refused_before and name not in state.guests:  # a guest may be lying
             self.out.note(reason.code, reason.sentence)
         return True

@@ -13,8 +13,23 @@ syncer that hands out the training data.
     b is away for two minutes    its life is over: its work is dropped, and others get its data
     b is back after an hour      it learns that its life is over, and asks for a new one
 
-**A learner that leaves on purpose** keeps its data until its remaining work is merged or dropped,
-but for at most `max_away_s`. `workload/absences.py` decides which sites are expected back.
+**How a life ends** decides its code:
+
+    cause                                        method             code
+    the learner says goodbye                     `leave`            LEFT
+    the run is suspended                         `_tell_to_exit`    LEFT
+    it is away, and isn't coming back            `end_absent_life`  LOST, or LEFT if it had stopped
+    it stalls, or has another site's batches     `_stop`            LOST
+    the operator removes it                      `retire`           LOST
+    its supervisor has stopped restarting it     `gave_up`          LOST
+    another process joins under its name         `_replace`         REPLACED
+
+With LOST and REPLACED, its uploaded work that still waits for a merge is dropped, and the member is
+removed at once. With LEFT, that work may still be merged. The member stays in the roster until then
+(`release_settled`), and keeps its data for at most `max_away_s` (`end_lives`).
+`workload/absences.py` decides which sites are expected back.
+
+A method that is named after an event, such as `invited` or `finished`, handles that event.
 """
 
 from __future__ import annotations
@@ -89,7 +104,7 @@ class Members:
         if old is not None and old.incarnation < incarnation:
             self._replace(old, process)
         length_before = self._workload.length()
-        self.out.apply(record.kind, fields)
+        self.out.apply(record.kind, fields)  # the journal adds the member to the roster
         member = state.roster.current(name, incarnation)
         if member is None:  # a newer life has already begun under this name
             reason = Reason(REPLACED, f"a newer process has joined as {name}")
@@ -111,8 +126,9 @@ class Members:
             # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
             # which could close every round early by leaving and rejoining.
             self._rounds.merge_work_of([old.name])
+            # Its data counts as trained, although those merges are only ordered so far.
             self._workload.finish_data(old, with_ordered=True, out=self.out)
-        self.state.rivals.pop(old.name, None)  # any dispute over the name is settled
+        self.state.rivals.pop(old.name, None)  # forget any process that was refused this name
         reason = self._clean_up_life(old, REPLACED, f"process {process} joined under its name")
         self.tell_refused(old.name, old.process, old.incarnation, reason)
         self.out.add(fx.Close(old.name, old.process, reason))
@@ -165,7 +181,7 @@ class Members:
         """End these members' lives. The work that they have already sent is still merged."""
         for member in members:
             self._stop(member, reason, LEFT)
-            self._schedule_life_end(member, self.state.now_s)
+            self._start_timeout(member, self.state.now_s)
         self.release_settled()
 
     def stop_all_sites(self, reason: Reason) -> None:
@@ -201,20 +217,22 @@ class Members:
             outage_s = self.state.now_s - max(other.since_s for other in members)
             for other in members:
                 if other.state == AWAY:
-                    self._schedule_life_end(other, other.since_s + outage_s)
+                    self._start_timeout(other, other.since_s + outage_s)
         self.state.roster.connect(member, self.state.now_s, self.settings)
         return True
 
     def went_away(self, member: Member, why: str) -> None:
         """Handle a learner that is disconnected or silent. It remains a member for `max_away_s`."""
         member.was_away = True
-        self._schedule_life_end(member, self.state.now_s)
+        self._start_timeout(member, self.state.now_s)
         text = f"away ({why}); holding its place for {self.run.max_away_s:g} s"
         self.out.note("away", f"{member.name} is {text}")
         self._rounds.presence_changed(member)
 
-    def _schedule_life_end(self, member: Member, since_s: float) -> None:
-        """Have `end_lives` check this member `max_away_s` after `since_s`."""
+    def _start_timeout(self, member: Member, since_s: float) -> None:
+        """Have `end_lives` check this member `max_away_s` after `since_s`. If it is away then, its
+        life ends. If it has left, its data is freed.
+        """
         member.since_s = since_s
         end_s = member.since_s + self.run.max_away_s
         heapq.heappush(self.state.life_ends, (end_s, member.incarnation, member.name))
@@ -238,11 +256,11 @@ class Members:
         if member.name in self.state.guests:  # quote it, or it could pose as Atoll's own advice
             why = 'the guest wrote "{}"'.format(why[:LONGEST_QUOTE].replace('"', "'"))
         self._depart(member, LEFT, why, self.state.now_s, missing_why=why)
-        if member.report.is_done:
-            sent = min(unmerged.sent_step(member, fragment) for fragment in self.state.fragments)
-            num_unsent_steps = max(0, member.step - sent)
+        if member.report.is_done:  # its loop has ended by itself, and wasn't interrupted
+            sent_steps = [unmerged.sent_step(member, fragment) for fragment in self.state.fragments]
+            num_unsent_steps = max(0, member.step - min(sent_steps))
             self._workload.on_loop_end(member, num_unsent_steps, self.out)
-        self._schedule_life_end(member, self.state.now_s)
+        self._start_timeout(member, self.state.now_s)
         staying = [other.name for other in self.state.roster.everybody()]
         if not self.state.has_trusted(staying):  # there won't be another round
             self._rounds.merge_work_of(self.state.roster.names(LEFT))
@@ -270,10 +288,10 @@ class Members:
         is being reclaimed, the work that has arrived is still merged.
         """
         code = LEFT if member.has_stopped else LOST
-        member.report = replace(member.report, is_done=False)
+        member.report = replace(member.report, is_done=False)  # it hasn't said that it is done
         self._depart(member, code, why, member.since_s, missing_why=LOST_LINK)
         if code == LEFT:
-            self._schedule_life_end(member, self.state.now_s)
+            self._start_timeout(member, self.state.now_s)
             self.release_settled()
 
     def _depart(
@@ -334,7 +352,7 @@ class Members:
         if code != LEFT:
             self._rounds.intake.drop_all_of(name, code, f"the site {WORDS_FOR_END[code]}: {why}")
         if incarnation == self.state.initialiser_life:
-            self._phases.release_initialiser()  # another learner has to send the initial weights
+            self._phases.initialisers.release()  # another learner has to send the initial weights
         self.out.add(fx.Note(reason))
         return reason
 
@@ -374,11 +392,13 @@ class Members:
     def restarted(self) -> None:
         """After a syncer restart, mark all members as away, each with the full `max_away_s`."""
         self.state.life_ends.clear()
-        self.state.asking.clear()
+        self.state.asking.clear()  # processes whose admission wasn't on disk yet will ask again
         for member in self.state.roster.members.values():
-            member.began_s = -NEVER  # we don't know how long the syncer was down
+            # A life's age limits how many steps it may claim. We don't know how long the syncer was
+            # down, so make it infinitely old.
+            member.began_s = -NEVER
             if member.state != LEFT:
                 self.state.roster.disconnect(member)
             member.was_away = True
-            self._schedule_life_end(member, self.state.now_s)
+            self._start_timeout(member, self.state.now_s)
         self._workload.on_restart()

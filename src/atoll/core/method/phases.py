@@ -1,4 +1,4 @@
-"""Moves a run through its phases, and obtains the initial weights (*version 0*) from a learner.
+"""Moves a run through its phases, from the initial weights (*version 0*) to its end.
 
     initialising   nothing is merged until version 0 of every fragment of the model is on disk
     training       until the data is trained, or something else ends it (`workload/verdict.py`)
@@ -14,26 +14,24 @@ lost at its very end. An ended run does so if its length is raised.
 afterwards, so a restart can't take the run back to an earlier phase than the one they know. The
 exception is `reopen`.
 
-**Version 0** comes from the operator, or else from a trusted learner, the *initialiser*. If that
-learner dies, or sends nothing for `RunSettings.fragment_s`, the syncer asks the next one. Say that
-a sends 5 of 8 fragments, and its machine dies. Two minutes later the syncer asks b. The 5 fragments
-stay, and b sends the other 3.
+Several methods sound alike:
 
-Trusted learners with exactly the initialiser's weights are *helpers*, and upload version 0 too.
-Each begins with a different fragment, and skips the fragments that are already saved. So the site
-with the fastest link sends most of them. All of them already train meanwhile
-(`core/learner/start.py`).
+    `stop`     sets `state.stop`, the reason for ending. `advance` then begins to end the run
+    `_end`     decides the outcome, once there is nothing more to merge
+    `resume`   the user has started the sites again. Leads to `reopen` if the run may continue
+    `reopen`   goes back to training
+
+The *workload* (`core/workload/`) knows how long the run has to train, and judges its outcome.
 """
 
 from __future__ import annotations
 
 from atoll.core.events import NEVER
+from atoll.core.method.initialisers import Initialisers
+from atoll.core.method.last_rounds import LastRounds
 from atoll.core.method.rounds import Rounds
 from atoll.core.reasons import ENDED, SUSPENDED, Reason
-from atoll.core.states import AWAY, FINISHING, INITIAL, LIVE, TRAINING, Stop
-
-RETURN_S = 10.0
-"""How long a restarted syncer waits for learners to reconnect before it picks an initialiser."""
+from atoll.core.states import FINISHING, INITIAL, TRAINING, Stop
 
 NEXT_PHASES = {
     INITIAL: (TRAINING, SUSPENDED, ENDED),
@@ -45,7 +43,7 @@ NEXT_PHASES = {
 
 
 class Phases:
-    """Decides when the run enters its next phase, and which learners send version 0."""
+    """Decides when the run enters its next phase."""
 
     def __init__(self, rounds: Rounds):
         self.run = rounds.run
@@ -53,6 +51,8 @@ class Phases:
         self.out = rounds.out
         self._workload = rounds.workload
         self._rounds = rounds
+        self._last_rounds = LastRounds(rounds)
+        self.initialisers = Initialisers(rounds)
 
     def advance(self) -> None:
         """Start the next phase, or ask for version 0, if it is time. Called after every event."""
@@ -68,7 +68,7 @@ class Phases:
         elif state.phase == TRAINING and state.stop is not None:
             self._propose(FINISHING, state.stop.why, cause=state.stop.cause)
         elif state.phase == FINISHING:
-            self._rounds.collect_last_work()
+            self._last_rounds.collect_last_work()
             if all(fragment.final for fragment in state.fragments):
                 self._end()
         elif state.phase == SUSPENDED and state.stop is not None and state.stop.cause == "stopped":
@@ -89,9 +89,7 @@ class Phases:
         elif self._has_version_0:
             self._propose(TRAINING, "the initial weights are saved")
         else:
-            if self.state.initialise_at_s == NEVER:  # there is no deadline, so nobody is asked
-                self._choose_initialiser()
-            self._choose_helpers()
+            self.initialisers.ask()
 
     @property
     def _has_version_0(self) -> bool:
@@ -102,10 +100,11 @@ class Phases:
         state = self.state
         assert state.stop is not None, "a run only ends for a reason"
         # Only train again if the previous such attempt got something merged, or it would never end.
-        has_progressed = state.spent > state.retried_at
+        merged_now, merged_at_last_retry = state.spent, state.retried_at  # in tokens or steps
+        has_progressed = merged_now > merged_at_last_retry
         ending = self._workload.judge(state.stop, may_retry=has_progressed)
         if ending is None:
-            state.retried_at = state.spent
+            state.retried_at = merged_now
             self.reopen("work was lost at the end of the run, so the sites make up for it")
             return
         phase = SUSPENDED if ending.outcome == "suspended" else ENDED
@@ -132,7 +131,7 @@ class Phases:
         if state.phase == TRAINING and any(member.step for member in state.roster.live()):
             self._rounds.call_due()  # fragments have become due while version 0 was on its way
         if state.phase == FINISHING:
-            self._rounds.stop_rounds()
+            self._last_rounds.stop_rounds()
 
     def stop(self, stop: Stop) -> None:
         """End the run early. If training has begun, the sites first send their remaining work.
@@ -182,7 +181,7 @@ class Phases:
         """
         state = self.state
         state.proposed = ""
-        self.release_initialiser()
+        self.initialisers.release()
         state.initialiser = ""
         state.restarted_s = state.now_s
         if state.phase in (FINISHING, ENDED) and state.stop is None:
@@ -192,78 +191,9 @@ class Phases:
                 ending = self._workload.judge(state.stop, may_retry=False)
                 if ending is not None:
                     state.outcome = ending.outcome
+        # `run.budget` is the syncer's setting, and `state.budget` the length when the phase began.
         is_longer = self.run.budget > 0 and self._workload.length() > state.budget
         if state.phase in (FINISHING, ENDED) and is_longer:
-            new = f"{self.run.budget:,} {self.run.unit}"
-            self.reopen(f"the budget was raised to {new}")
-        state.finishing_s = state.now_s
-
-    # ------------------------------------------------------------ version 0
-
-    def _choose_initialiser(self) -> None:
-        """Ask the next trusted learner for version 0, round robin by name."""
-        state = self.state
-        names = self._initialiser_candidates()
-        if not names:
-            return
-        later = [name for name in names if name > state.initialiser]
-        state.initialiser = later[0] if later else names[0]
-        state.initialiser_life = state.roster.members[state.initialiser].incarnation
-        state.initialise_at_s = state.now_s + self.run.fragment_s
-        self.out.note("initialiser", f"asking {state.initialiser} for the initial weights")
-        self.out.notify([state.initialiser])
-
-    def _initialiser_candidates(self) -> list[str]:
-        """The names of the learners that are best suited to send version 0, sorted."""
-        state = self.state
-        trusted = [member for member in state.roster.everybody() if member.name not in state.guests]
-        here = [member for member in trusted if member.state != AWAY]
-        if state.now_s < state.restarted_s + RETURN_S and len(here) < len(trusted):
-            return []  # the first to come back may have other weights than the saved fragments
-        # Prefer learners that train from the weights chosen so far. With any other version 0, they
-        # would lose their work. Skip the previous initialiser, which has failed.
-        preferred = [
-            member
-            for member in here
-            if (member.step or member.incarnation in state.helpers)
-            and member.name != state.initialiser
-        ]
-        live = [member for member in here if member.state == LIVE]
-        best = preferred or live or here
-        return sorted(member.name for member in best)
-
-    def _choose_helpers(self) -> None:
-        """Announce the digest of the initialiser's weights, and ask matching learners to help."""
-        state = self.state
-        initialiser = state.roster.current(state.initialiser, state.initialiser_life)
-        if initialiser is None or not initialiser.report.initial_digest:
-            return
-        if state.initial_digest != initialiser.report.initial_digest:
-            state.initial_digest = initialiser.report.initial_digest
-            self.out.notify(state.roster.members)
-        others = [member for member in state.roster.everybody() if member is not initialiser]
-        matching = [
-            member
-            for member in others
-            if member.report.initial_digest == state.initial_digest
-            and member.name not in state.guests
-        ]
-        # More helpers than fragments would only send the same ones.
-        helpers = [member.incarnation for member in matching[: len(state.fragments)]]
-        if helpers != state.helpers:
-            state.helpers = helpers
-            self.out.notify(member.name for member in others)
-
-    def release_initialiser(self) -> None:
-        """Stop asking the current initialiser for version 0. `advance` then chooses another."""
-        self.out.notify([self.state.initialiser])
-        self.state.initialise_at_s = NEVER
-        self.state.initialiser_life = 0
-
-    def tick(self) -> None:
-        """Give up on the learner that was asked for version 0, if its deadline has passed."""
-        state = self.state
-        if state.initialise_at_s <= state.now_s:
-            name = state.initialiser
-            self.out.note("initialiser_late", f"{name} didn't send the initial weights in time")
-            self.release_initialiser()
+            new_budget = f"{self.run.budget:,} {self.run.unit}"
+            self.reopen(f"the budget was raised to {new_budget}")
+        state.finishing_s = state.now_s  # if the run is ending, the wait for sites begins anew

@@ -32,6 +32,9 @@ class Member:
 
     A learner that rejoins gets a new `Member`, and counts its steps and tokens from 0. Lists are
     indexed by fragment. Snapshots store these fields by name.
+
+    `step_s` and `arrive_s` are durations. The other fields that end in `_s` are points in time on
+    the syncer's clock. To *call* a fragment is to ask the learners for a pseudo-gradient of it.
     """
 
     name: str
@@ -52,12 +55,17 @@ class Member:
     dropped_why: dict[int, Reason] = field(default_factory=dict)
     """For each fragment, why the pseudo-gradient in `dropped` was dropped."""
     told: int = 0
-    """The number of the last `News` message sent to the learner. `told_s` is when it was sent."""
+    """The number of the last `News` message sent to the learner."""
     told_s: float = 0.0
+    """When that message was sent."""
     state: str = AWAY
+    """`LIVE`, `BUSY`, `AWAY` or `LEFT`."""
     connected: bool = False
+    """Whether its connection is open. A silent member is away, but may still be connected."""
     step: int = 0
+    """The steps that it has reported in this life."""
     tokens: int = 0
+    """The tokens that it has reported in this life."""
     step_s: float = 0.0
     """How long one of its steps takes; 0 while that is unknown."""
     heard_s: float = 0.0
@@ -81,7 +89,8 @@ class Member:
     was_away: bool = False
     """Whether it has been away in this life, so that a reconnect is worth logging."""
     began_s: float = -NEVER
-    """When this life began; minus infinity after a syncer restart."""
+    """When this life began, which limits how many steps it may claim. Minus infinity after a syncer
+    restart, so that there is no limit."""
     step_tokens: float = 0.0
     """Tokens per step in its last merged pseudo-gradient; 0 before the first."""
     arrive_s: float = 0.0
@@ -125,13 +134,22 @@ def new_member(name: str, process: str, incarnation: int, num_fragments: int) ->
         called_tokens=[*zeros],
         answered=[*zeros],
         dropped=[*zeros],
-        report=LearnerReport(name, process, "", 0),
+        report=LearnerReport(name, process, layout="", number=0),  # until its first report
     )
 
 
 @dataclass(slots=True)
 class Roster:
-    """The members by name, and their timeouts."""
+    """The members by name, and their timeouts.
+
+    The lookups differ in whom they include:
+
+        `members`                 all, even those that have left but still have work waiting
+        `present`, `everybody`    live, busy or away
+        `current`                 the same, but only in a given life
+        `is_anybody_here`         live or busy
+        `live`                    live
+    """
 
     members: dict[str, Member] = field(default_factory=dict)
     heap: list[tuple[float, str]] = field(default_factory=list)
@@ -186,7 +204,7 @@ class Roster:
         if member.state == LIVE:
             return False
         member.state = LIVE
-        member.merged_s = now_s
+        member.merged_s = now_s  # the time without a merge only counts while it is live
         return True
 
     def expire(self, now_s: float, settings: ProtocolSettings) -> list[Member]:
@@ -239,6 +257,9 @@ class Roster:
 
 
 def _busy_after_s(member: Member, settings: ProtocolSettings) -> float:
-    """How long a member may go without a step before it counts as busy."""
+    """How long a member may go without a step before it counts as busy.
+
+    There is no limit before its step time is known, or once it has stopped training.
+    """
     is_stepping = member.step_s > 0 and not member.has_stopped
     return settings.busy_after_steps * member.step_s if is_stepping else NEVER

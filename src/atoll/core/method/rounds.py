@@ -1,4 +1,4 @@
-"""Runs the syncer's rounds: asks for pseudo-gradients, has them merged, and publishes the result.
+"""Runs the syncer's rounds: asks for pseudo-gradients, waits for them, and has them merged.
 
 The model is split into fragments. To *call* a fragment is to ask the live learners for their
 pseudo-gradients of it: the changes that their training has made. A merge needs those of K trusted
@@ -7,7 +7,7 @@ of the others:
 
     at rest          until the fragment is due, and is called               `call_due`
     a round is open  until enough learners have answered, or time runs out  `_close_if_over`
-    merging          until the new version is on disk, and is published     `merged`
+    merging          until the new version is on disk, and is published     `merge_results.py`
 
 No tensors are handled here. A closed round becomes a `Merge` effect (`merge_order.py`), which the
 syncer's driver carries out and answers with a `Merged` event.
@@ -15,21 +15,19 @@ syncer's driver carries out and answers with a `Merged` event.
 A pseudo-gradient that misses its round is kept as a *fallback*, and joins the fragment's next
 merge. `intake.py` decides which uploads to keep.
 
-**At the end of a run** each fragment collects all remaining work (`ending.py`). After that it is
-`final`, and no longer changes.
+**At the end of a run** each fragment collects all remaining work (`last_rounds.py`).
+
+K is `settings.quorum`. With `on_quorum_loss = "degrade"`, fewer do while fewer are live.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from atoll.core import effects as fx
-from atoll.core import events as ev
 from atoll.core.arithmetic import smooth
-from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
 from atoll.core.ids import PseudoGradient
-from atoll.core.method import ending, timing, unmerged, versions
+from atoll.core.method import ending, timing, unmerged
 from atoll.core.method.intake import Intake
 from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
@@ -51,8 +49,6 @@ INTERVALS_REMEMBERED = 3
 """How many of a fragment's recent sync intervals to keep. Weights use the longest of them, because
 a pseudo-gradient may be a round late.
 """
-MERGES_REMEMBERED = 3
-"""How many merge durations to keep, for estimating how fast the syncer merges."""
 ROUNDS_PER_START = 2**20
 """How many round numbers are set aside for each start of the syncer (`MethodState.epoch`)."""
 SENDERS_LEFT = Reason("early", "the sites that sent it have left")
@@ -72,7 +68,7 @@ def _is_waited_for(fragment: Fragment, member: Member) -> bool:
 
 
 class Rounds:
-    """Opens and closes the rounds of all fragments, and keeps track of what was merged."""
+    """Opens and closes the rounds of all fragments, and orders their merges."""
 
     def __init__(
         self,
@@ -90,7 +86,7 @@ class Rounds:
         self.intake = Intake(settings, state, out)
 
     @property
-    def _now(self) -> float:
+    def _now_s(self) -> float:
         return self.state.now_s
 
     def mark_changed(self, fragment: Fragment, names: Iterable[str]) -> None:
@@ -114,7 +110,7 @@ class Rounds:
         ]
         while (index := self.state.schedule.pick(self._num_needed(), blocked)) is not None:
             call_at_s = timing.next_call_s(self.state, self.settings)
-            if self._now < call_at_s:  # too soon after the previous call, so `tick` tries again
+            if self._now_s < call_at_s:  # too soon after the previous call, so `tick` tries again
                 self.state.call_at_s = call_at_s
                 return
             blocked[index] = True
@@ -124,44 +120,48 @@ class Rounds:
         """Open a round of this fragment, and notify the live learners."""
         state = self.state
         state.usual_step = usual_step(state.trusted_live())
-        self._note_call(fragment)
+        self.note_call(fragment)
+        # Begin a new entry in the fragment's history of the sync intervals that the links needed.
         intervals = [*fragment.needed_intervals, state.interval.steps]
         fragment.needed_intervals = intervals[-INTERVALS_REMEMBERED:]
         fragment.round = round = timing.new_round(state, self.settings, fragment.round_number)
         for member in state.trusted_live():
             self._expect(round, fragment.number, member)
-        self._recount(fragment)
+        self._recount_round(fragment)
         sync_interval = timing.interval_steps(self.settings, fragment, round.tau)
         state.schedule.called(fragment.number, sync_interval)
         self.mark_changed(fragment, state.roster.names(LIVE))  # their news has the call
 
-    def _note_call(self, fragment: Fragment) -> None:
+    def note_call(self, fragment: Fragment) -> None:
         """Give the fragment its next round number, and remember when that round began."""
         fragment.round_number += 1
-        self.state.called_s = self._now
-        fragment.calls = [*fragment.calls, (fragment.round_number, self._now)][-CALLS_REMEMBERED:]
+        self.state.called_s = self._now_s
+        fragment.calls = [*fragment.calls, (fragment.round_number, self._now_s)][-CALLS_REMEMBERED:]
 
-    def _expect(self, round: Round, index: int, member: Member) -> None:
+    def _expect(self, round: Round, fragment_number: int, member: Member) -> None:
         """Add a learner to a round, and expect the tokens it has trained since the last call."""
         # Expect at least 1. Before the first reports every count is 0, and a single pseudo-gradient
         # would complete the quorum.
-        round.expected[member.name] = max(1, member.tokens - member.called_tokens[index])
+        tokens_since_last_call = member.tokens - member.called_tokens[fragment_number]
+        round.expected[member.name] = max(1, tokens_since_last_call)
         round.called_steps[member.name] = member.step
-        member.called_tokens[index] = member.tokens
+        member.called_tokens[fragment_number] = member.tokens
 
     def _num_needed(self) -> int:
         """How many learners a merge needs: K, or only the live ones if the run may degrade."""
         if self.settings.on_quorum_loss == "degrade":
-            return max(1, min(self.settings.quorum, self.state.schedule.num_counted))
+            num_trusted_live = self.state.schedule.num_counted
+            return max(1, min(self.settings.quorum, num_trusted_live))
         return self.settings.quorum
 
     # ------------------------------------------------------------ who is there
 
     def presence_changed(self, member: Member) -> None:
         """Update the schedule and the open rounds after a member's state has changed."""
-        is_live = member.state == LIVE and member.name not in self.state.guests
-        self.state.schedule.set_counts(member.name, is_live)
-        if is_live and member.step > 0:
+        is_trusted_live = member.state == LIVE and member.name not in self.state.guests
+        # Only the steps of such learners make a fragment due.
+        self.state.schedule.set_counts(member.name, is_trusted_live)
+        if is_trusted_live and member.step > 0:
             self._add_to_open_rounds(member)
         self.recount(member)
         self.count_unmerged(member)
@@ -185,9 +185,10 @@ class Rounds:
         If only one member's state has changed, pass it as `changed`, which is faster.
         """
         for fragment in self.state.fragments:
-            self._recount(fragment, changed)
+            self._recount_round(fragment, changed)
 
-    def _recount(self, fragment: Fragment, changed: Member | None = None) -> None:
+    def _recount_round(self, fragment: Fragment, changed: Member | None = None) -> None:
+        """`recount` for one fragment."""
         state, round = self.state, fragment.round
         if round is None:
             return
@@ -227,7 +228,7 @@ class Rounds:
             if any(fragment.merge for fragment in self.state.fragments):
                 return  # memory is freed when that merge ends
             fullest = max(self.state.fragments, key=lambda fragment: len(fragment.fallback))
-            if self._merge_what_is_here(fullest, ending.LAST_WORK):
+            if self.merge_what_is_here(fullest, ending.LAST_WORK):
                 return
         self.intake.drop_smallest_fallback()
 
@@ -240,10 +241,11 @@ class Rounds:
         self.call_due()
 
     def _update_quorum(self, round: Round) -> None:
+        """Work out if the round has a *quorum*: enough learners, with enough of the tokens."""
         needed = self._num_needed()
         if self.settings.on_quorum_loss == "degrade":  # some may have joined since the call
             needed = max(1, min(needed, len(round.expected)))
-        round.update_quorum(needed, self.settings.min_token_share, self._now)
+        round.update_quorum(needed, self.settings.min_token_share, self._now_s)
 
     def _close_if_over(self, fragment: Fragment) -> None:
         """Merge or abandon the fragment's open round, if it has nothing more to wait for."""
@@ -253,20 +255,20 @@ class Rounds:
         had_quorum = round.has_quorum
         self._update_quorum(round)
         if round.has_quorum and not had_quorum:  # measure this, for the time limits of later rounds
-            waited_s = self._now - round.called_s
+            waited_s = self._now_s - round.called_s
             self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
-        if self._now >= round.deadline_s and round.needs_more_steps(self.state.roster.members):
+        if self._now_s >= round.deadline_s and round.needs_more_steps(self.state.roster.members):
             # A learner with very slow steps hasn't had a chance to answer yet, so wait a bit more.
-            round.deadline_s = self._now + self.settings.beat_s
-        if self._now < round.over_s():
+            round.deadline_s = self._now_s + self.settings.beat_s
+        if self._now_s < round.over_s():
             return
-        reason = round.why(self._now)
+        reason = round.why(self._now_s)
         if reason.code != ABANDONED:
             fragment.round = None
-            self._close(fragment, round, reason)
+            self._order_merge(fragment, round, reason)
             return
         # Too few learners have answered this round. With the fallbacks there may still be enough.
-        if not self._merge_what_is_here(fragment, EXPIRED):
+        if not self.merge_what_is_here(fragment, EXPIRED):
             self._abandon(fragment, round, reason)
 
     def _abandon(self, fragment: Fragment, round: Round, reason: Reason) -> None:
@@ -277,13 +279,13 @@ class Rounds:
         missing = f"; missing: {enumerated(sorted(round.missing))}" if round.missing else ""
         self.out.note(reason.code, reason.sentence + missing)
 
-    def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
+    def _order_merge(self, fragment: Fragment, round: Round, reason: Reason) -> None:
         """Order the merge of a round's pseudo-gradients and the fragment's fallbacks."""
         assert fragment.merge is None, "a round and a merge at once"
         self.intake.drop_outdated(fragment)
         pseudo_gradients = round.arrived | fragment.fallback
         fragment.fallback = {}
-        fragment.closed_s = self._now
+        fragment.closed_s = self._now_s
         self._tally_round(round, pseudo_gradients)
         fragment.merge = merge_order(
             self.state,
@@ -303,7 +305,7 @@ class Rounds:
         tally.learners_live += len({*live, *pseudo_gradients})
         if round.has_quorum:
             tally.grace_s += round.grace_s
-            tally.waited_s += self._now - round.quorum_s
+            tally.waited_s += self._now_s - round.quorum_s
 
     def merge_work_of(self, names: Iterable[str]) -> None:
         """Merge the work of these departed learners now, instead of waiting for a round to close.
@@ -312,149 +314,27 @@ class Rounds:
         """
         for fragment in self.state.fragments:
             if fragment.merge is None and any(fragment.pseudo_gradients_of(name) for name in names):
-                self._merge_what_is_here(fragment, SENDERS_LEFT)
+                self.merge_what_is_here(fragment, SENDERS_LEFT)
 
-    def _merge_what_is_here(self, fragment: Fragment, reason: Reason) -> bool:
+    def merge_what_is_here(self, fragment: Fragment, reason: Reason) -> bool:
         """Merge the pseudo-gradients that have arrived. Returns False if there are too few."""
         self.intake.drop_outdated(fragment)
         round = fragment.round
         if round is None:  # only fallbacks are here, so make up a round that ends at once
             round = Round(
                 fragment.round_number,
-                called_s=self._now,
-                deadline_s=self._now,
+                called_s=self._now_s,
+                deadline_s=self._now_s,
                 grace_s=0.0,
                 longest_grace_s=0.0,
             )
         pseudo_gradients = round.arrived | fragment.fallback
-        if len(pseudo_gradients.keys() - self.state.guests.keys()) < self._num_needed():
+        trusted_senders = pseudo_gradients.keys() - self.state.guests.keys()
+        if len(trusted_senders) < self._num_needed():
             return False
         fragment.round = None
-        self._close(fragment, round, reason)
+        self._order_merge(fragment, round, reason)
         return True
-
-    # ------------------------------------------------------------ merged
-
-    def merged(self, event: ev.Merged) -> None:
-        """Publish a new version, now that the driver has saved it."""
-        merge = self._ordered_merge(event)
-        if merge is None:
-            return
-        fragment = self.state.fragments[merge.fragment]
-        self.state.merge_s = smooth(self.state.merge_s, self._now - fragment.closed_s)
-        self.state.merges_s = [*self.state.merges_s, event.took_s][-MERGES_REMEMBERED:]
-        self.state.is_new_model = event.is_new_model
-        fragment.merge = None
-        fragment.retry_pause_s, fragment.retry_at_s = 0.0, NEVER
-        versions.apply_merge(
-            self.state, self.run, self.workload, merge, event.digest, is_recovered=False
-        )
-        versions.count_outliers(self.state, merge, event.outliers)
-        self.workload.on_cosines(merge, event.cosines, self.out)
-        self._publish(fragment)
-        self.intake.drop_outdated(fragment)
-        for term in merge.terms:
-            member = self.state.roster.members.get(term.learner)
-            if member is not None:
-                self.count_unmerged(member)
-        versions.forget_departed(self.state, fragment)
-        self.call_due()
-
-    def merge_failed(self, event: ev.MergeFailed) -> None:
-        """Retry a failed merge later, or drop its pseudo-gradients if they can never be merged."""
-        merge = self._ordered_merge(event)
-        if merge is None:
-            return
-        fragment = self.state.fragments[merge.fragment]
-        if not event.final:
-            pause_s = next_pause_s(fragment.retry_pause_s, self.settings.retry_s)
-            fragment.retry_pause_s, fragment.retry_at_s = pause_s, self._now + pause_s
-            text = (
-                f"merging fragment {fragment.number} failed, retrying in {pause_s:g} s: "
-                f"{event.detail}"
-            )
-            self.out.note(event.code, text)
-            return
-        for term in merge.terms:
-            pseudo_gradient = term.pseudo_gradient
-            text = f"merging {pseudo_gradient.id} with others failed: {event.detail}"
-            self.intake.drop(pseudo_gradient, Reason(event.code, text))
-        fragment.merge = None
-        self.state.tally.abandoned += 1
-        self.call_due()
-
-    def _ordered_merge(self, event: ev.Merged | ev.MergeFailed) -> fx.Merge | None:
-        """The merge that this event answers. If no such merge was ordered, refuse the event."""
-        fragment = self.state.fragment(event.fragment)
-        merge = fragment.merge if fragment else None
-        if merge is None or merge.version != event.version:
-            self.out.refuse("driver", "unasked", f"no merge of {event.fragment} was asked for")
-            return None
-        return merge
-
-    # ------------------------------------------------------------ published
-
-    def initial_stored(self, event: ev.InitialStored) -> None:
-        """Publish a fragment's initial weights (version 0), now that they are on disk."""
-        state, fragment = self.state, self.state.fragment(event.fragment)
-        if fragment is None:
-            self.out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
-            return
-        if fragment.version < 0:
-            fragment.version, fragment.digest = 0, event.digest
-            self._publish(fragment)
-        for clocks in state.clocks.values():  # no site has stalled: nothing could be merged yet
-            clocks.unmerged_s = 0.0
-        if state.initialise_at_s < NEVER:  # the sender gets more time for the other fragments
-            state.initialise_at_s = state.now_s + self.run.fragment_s
-
-    def _publish(self, fragment: Fragment) -> None:
-        fragment.published_s = self._now
-        self.mark_changed(fragment, self.state.roster.members)  # their news has the version
-
-    # ------------------------------------------------------------ the last work
-
-    def stop_rounds(self) -> None:
-        """End all open rounds when the run is ending. Their pseudo-gradients become fallbacks."""
-        for fragment in self.state.fragments:
-            if fragment.round is not None:
-                fragment.fallback.update(fragment.round.arrived)
-                fragment.round = None
-        self.state.call_at_s = NEVER
-
-    def collect_last_work(self) -> None:
-        """Call, merge and finalize fragments, after every event while the run is ending."""
-        state = self.state
-        while True:  # a fragment may be final as soon as it is called, which frees a slot for more
-            for fragment in state.fragments:
-                is_open = fragment.in_last_round and not fragment.final and fragment.merge is None
-                if is_open and not ending.awaited(state, self.settings, self.run, fragment):
-                    self._merge_or_finalize(fragment)
-            fragments = ending.next_to_call(state)
-            if not fragments:
-                return
-            for fragment in fragments:
-                self._note_call(fragment)
-                fragment.in_last_round = True
-                self.mark_changed(fragment, state.roster.members)
-
-    def _merge_or_finalize(self, fragment: Fragment) -> None:
-        """Merge a fragment's remaining work, or else mark it as final. No site is awaited any more.
-
-        If only sites with too slow links have work left, it is dropped, because another merge would
-        only delay the end.
-        """
-        is_worth_merging = any(
-            name not in self.state.interval.too_slow for name in fragment.fallback
-        )
-        if is_worth_merging and self._merge_what_is_here(fragment, ending.LAST_WORK):
-            return
-        for _, pseudo_gradient in sorted(fragment.fallback.items()):
-            self.intake.drop(
-                pseudo_gradient, Reason("closed", "the fragment has had its last merge")
-            )
-        fragment.fallback.clear()
-        fragment.final = True
 
     # ------------------------------------------------------------ time, and restarts
 
@@ -469,29 +349,10 @@ class Rounds:
     def tick(self) -> None:
         """Retry failed merges, and close rounds that have timed out."""
         for fragment in self.state.fragments:
-            if fragment.retry_at_s <= self._now and fragment.merge is not None:
+            if fragment.retry_at_s <= self._now_s and fragment.merge is not None:
                 fragment.retry_at_s = NEVER
                 self.out.add(fragment.merge)
         self.close_and_call()
-
-    def recovered(self, event: ev.MergeRecovered) -> None:
-        """Apply a merge that was read back from the log, unless the snapshot already has it."""
-        merge = event.merge
-        fragment = self.state.fragments[merge.fragment]
-        if merge.version <= fragment.version:
-            return
-        versions.apply_merge(
-            self.state, self.run, self.workload, merge, event.digest, is_recovered=True
-        )
-        if merge.is_rollback:
-            self.state.rolled_back()
-        if merge.version > 0:
-            # The log doesn't say how many learners were live, so count the ones that were merged.
-            self.state.tally.learners_live += len(merge.terms)
-            # tau isn't in the log either, so the next call may come a little early (see `_call`).
-            sync_interval = self.settings.interval_steps(merge.version - 1)
-            self.state.schedule.note_call_order(merge.fragment, sync_interval)
-        fragment.round_number = max(fragment.round_number, merge.round)
 
     def restarted(self) -> None:
         """Reschedule the calls after a syncer restart, and skip ahead in the round numbers.

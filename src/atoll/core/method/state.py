@@ -243,7 +243,7 @@ class MethodState:
     finishing_s: float = 0.0
     """When the sites were told to stop."""
 
-    # Obtaining the initial weights (`phases.py`).
+    # Obtaining the initial weights (`initialisers.py`).
     initialiser: str = ""
     """The learner that was last asked to send the initial weights (version 0)."""
     initialiser_life: int = 0

@@ -1,8 +1,8 @@
 """Updates the syncer's state once a merge has made a new version of one of the model's fragments.
 
-`Rounds` calls `apply_merge` when the driver has saved the version. After a restart it does the same
-for each merge in the log, so the state ends up the same either way. Each *term* of a merge is one
-learner's pseudo-gradient, the change that its training has made to the fragment.
+`MergeResults` calls `apply_merge` when the driver has saved the version. After a restart it does
+the same for each merge in the log, so the state ends up the same either way. Each *term* of a merge
+is one learner's pseudo-gradient, the change that its training has made to the fragment.
 
 The state records how far each learner's work is merged into each fragment. `admission.py` relies on
 that to refuse work that would be merged twice.

@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from atoll.core import problems
-from atoll.core.method.intervals import shown_links
+from atoll.core.method.interval_texts import shown_links
 from atoll.core.method.state import LOST_LINK, RIVALRY_S, Rival
 from atoll.core.reasons import OLD_COPY, SUSPENDED, Reason
 from atoll.core.states import AWAY

@@ -15,7 +15,7 @@ taken 8 steps since the last call of this fragment.
      1.8 s  a's pseudo-gradient 17 arrives. Wait for b          `_arrived`, `Rounds.arrived`
      2.1 s  b's arrives too. All are in: close the round        `_close_if_over`, `_close`
             ask the driver to merge both                        effect `Merge`
-     2.6 s  version 8 is computed, and on disk                  event `Merged`, `Rounds.merged`
+     2.6 s  version 8 is computed, and on disk                  event `Merged`, `MergeResults`
             tell a and b that it includes both                  `_publish`, `_send_news`
 
 Meanwhile a and b keep training, and other fragments are in other stages. `learner/core.py` shows
@@ -50,6 +50,7 @@ from atoll.core.method.interface import Workload
 from atoll.core.method.join_requests import JoinRequests
 from atoll.core.method.journal import Journal
 from atoll.core.method.members import Members
+from atoll.core.method.merge_results import MergeResults
 from atoll.core.method.news import news_for
 from atoll.core.method.phases import Phases
 from atoll.core.method.reports import Reports
@@ -83,6 +84,7 @@ class SyncerCore:
         self._workload: Workload = JobWorkload(self.state.workload, settings, run)
         self._out = Journal(settings, self.state, self._workload)
         self._rounds = Rounds(settings, run, self.state, self._workload, self._out)
+        self._merge_results = MergeResults(self._rounds)
         self._phases = Phases(self._rounds)
         self._members = Members(self._rounds, self._phases)
         join_requests = JoinRequests(self._rounds, self._phases, self._members)
@@ -151,17 +153,17 @@ class SyncerCore:
                 self._rounds.make_room()
                 self._release_settled()
             case ev.Merged():
-                self._rounds.merged(event)
+                self._merge_results.merged(event)
                 self._release_settled()
             case ev.MergeFailed():
-                self._rounds.merge_failed(event)
+                self._merge_results.merge_failed(event)
                 self._release_settled()
             case ev.Invited():
                 self._members.invited(event)
             case ev.Disconnected():
                 self._members.disconnected(event)
             case ev.InitialStored():
-                self._rounds.initial_stored(event)
+                self._merge_results.initial_stored(event)
             case ev.Persisted():
                 self._persisted(event)
             case ev.Restarted():
@@ -181,7 +183,7 @@ class SyncerCore:
             case ev.RecordRecovered():
                 self._out.recovered(event)
             case ev.MergeRecovered():
-                self._rounds.recovered(event)
+                self._merge_results.recovered(event)
             case _:
                 assert_never(event)
 
@@ -260,5 +262,5 @@ class SyncerCore:
                 self._out.note("busy", f"{member.name} is busy")
                 self._rounds.presence_changed(member)
         self._members.end_lives()
-        self._phases.tick()
+        self._phases.initialisers.tick()
         self._rounds.tick()

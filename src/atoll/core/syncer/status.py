@@ -17,7 +17,7 @@ from atoll.core import problems
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.explain import BY_HAND, explain
-from atoll.core.method import ending, intervals, stalls
+from atoll.core.method import ending, interval_texts, intervals, stalls
 from atoll.core.method.state import Fragment
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -133,7 +133,7 @@ class CoreStatus(TypedDict, total=False):
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """The run's status, as plain values that can be encoded as JSON."""
     roster, book = state.roster, state.workload.leases
-    interval_why = intervals.explanation(state.interval, settings.H)
+    interval_why = interval_texts.explanation(state.interval, settings.H)
     bad_fit = share_status.bad_fit_warning(state.workload, run)
     pause, waiting = _pause_or_wait(state, settings, run)
     if state.stopped_why:
