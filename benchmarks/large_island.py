@@ -39,7 +39,8 @@ from large_run import WIDTH, command, model_of, new_run
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.learner.distributed.zero import FLAT_COPIES
 from atoll.learner.join import join
 from atoll.tensors.fastest import FASTEST

@@ -39,7 +39,8 @@ import atoll
 from atoll.common.observe.status import Status
 from atoll.common.protocol.addresses import Address
 from atoll.common.watcher import fetch_status
-from atoll.launcher.config.run_folder import RunFolder, free_port, invite_at
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder, invite_at
 from atoll.tensors.raw_bytes import byte_view
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))

@@ -37,7 +37,7 @@ from torch import nn
 
 import atoll
 from atoll.common.protocol.invite import write_invite
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from atoll.learner.distributed.operations import CutOperation, Operation, Operations
 from atoll.learner.learner import Learner
 

@@ -37,7 +37,7 @@ from safetensors.torch import load_file
 
 from atoll.demo.chaos.network import Links
 from atoll.demo.chaos.proxy import Shape
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from s3_server import s3_server
 
 STEP_S = 2.0

@@ -15,7 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 
 WEED = Path(sys.executable).with_name("weed")
 """Comes with the extra `s3-server`."""

@@ -13,8 +13,9 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite, read_secret
 from atoll.common.protocol.passes import presented
 from atoll.common.protocol.tls import client_context, server_context
+from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_file import parse, read_run_file, to_plain
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text
 from atoll.syncer.settings import RECIPES
 from cli.served import atoll, command, served

@@ -13,7 +13,7 @@ import pytest
 import warm
 from atoll import cli
 from atoll.demo.trainer import loop
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.template import run_file_text
 from atoll.learner.errors import JoinError
 from atoll.learner.site_options import SiteOptions

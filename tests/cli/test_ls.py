@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from atoll.common.observe.status import save_status
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 from cli.served import command
 
 

@@ -11,8 +11,9 @@ from cryptography import x509
 
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite
+from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_file import read_run_file
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from cli.served import command, served
 
 

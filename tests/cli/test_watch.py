@@ -18,7 +18,8 @@ from atoll.common.protocol.invite import invite_to, read_invite, write_invite
 from atoll.common.protocol.passes import new_secret
 from atoll.common.watcher import Poll, Watcher
 from atoll.core import problems
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text
 from cli.served import command, served
 

@@ -30,8 +30,9 @@ from atoll.cli import build_app
 from atoll.demo.chaos.fault_file import parse_fault_file
 from atoll.demo.file import parse_demo
 from atoll.launcher import begin
+from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_file import parse
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.config.template import run_file_text
 from atoll.learner.learner import Learner

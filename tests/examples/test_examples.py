@@ -15,7 +15,8 @@ import pytest
 import torch
 
 import warm
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text
 from cli.served import LIMIT_S, served
 

@@ -17,7 +17,8 @@ import pytest
 from atoll.common.observe.dashboard.history import load_history
 from atoll.common.observe.status import Status
 from atoll.common.watcher import fetch_status
-from atoll.launcher.config.run_folder import RunFolder, free_port, invite_at
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder, invite_at
 from cli.served import command, served
 from examples.test_examples import wait_until
 

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 import warm
-from atoll.launcher.config.run_folder import RunFolder, folders_here, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder, folders_here
 from atoll.launcher.engines import engine_at
 from atoll.launcher.node.part import SshTunnel
 from atoll.launcher.node.tunnel import Forward, tunnel_commands

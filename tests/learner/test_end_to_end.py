@@ -24,7 +24,7 @@ from atoll.common.protocol.passes import new_secret
 from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.common.watcher import fetch_status
 from atoll.core.troubles import OUTLIER, sentence
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from atoll.launcher.model.parameters import from_syncer
 from atoll.learner.follower import follow_run
 from atoll.learner.site_options import SiteOptions

@@ -28,7 +28,7 @@ import tomli_w
 import soft_gpu
 import warm
 from atoll.common.store.places import store_at
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from leftovers import processes_of
 from s3_server import s3_server
 from scenarios.checks import Install, Outcome

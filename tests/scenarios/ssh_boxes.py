@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from syncer.client import until
 
 SSHD = "/usr/sbin/sshd"

@@ -11,7 +11,7 @@ import pytest
 from atoll.common.observe.tape.record import KEPT_BYTES
 from atoll.common.protocol.constants import KEPT_INCREMENTS
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.sites import read_setup
+from atoll.launcher.config.plan_file import read_setup
 from atoll.simulator import costs
 from atoll.simulator.jobs import PlayedJob
 from atoll.simulator.prediction import Prediction, job_of, predict

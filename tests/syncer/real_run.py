@@ -17,7 +17,8 @@ from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.watcher import fetch_status
 from atoll.demo.trainer.data import load_sources
 from atoll.demo.trainer.settings import DataSettings
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 from cli.served import prepare
 from forked import Process
 

@@ -31,7 +31,8 @@ from atoll.common.protocol.invite import read_invite, text_of
 from atoll.common.watcher import fetch_status
 from atoll.demo.chaos.orders import DISK_FULL, obeying, pid_of
 from atoll.demo.file import parse_demo
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.node.part import Part
 from atoll.launcher.progress import Progress
 from atoll.launcher.request import LaunchRequest

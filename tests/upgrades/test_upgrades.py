@@ -36,8 +36,9 @@ from atoll.common.store.log.entries import entry_name, seal
 from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.common.store.log.versions import stored_model
 from atoll.common.watcher import Poll
+from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_file import parse, read_run_file, write_resolved
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text
 from atoll.learner.run_terms import terms_from
 from cli.served import command

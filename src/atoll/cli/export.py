@@ -24,7 +24,8 @@ from atoll.cli.quantities import megabytes
 from atoll.common.store.log.reader import has_begun
 from atoll.common.store.places import address_of, copy_folder, is_bucket, store_at
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import RunFolder, refuse_taken
+from atoll.launcher.config.new_folder import refuse_taken
+from atoll.launcher.config.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from atoll.common.store.log.snapshots import Kept

@@ -20,7 +20,8 @@ from atoll.common.protocol.addresses import Address, as_ip_or_name, is_loopback,
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.places import checked_place
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import RunFolder, run_file_name, whole_folder
+from atoll.launcher.config.new_folder import whole_folder
+from atoll.launcher.config.run_folder import RunFolder, run_file_name
 from atoll.launcher.config.template import PORT, run_file_text
 
 HOW_TO_JOIN = """

@@ -28,8 +28,8 @@ from atoll.core.method.interval_texts import WITH_BITS, bottleneck, shown_links
 from atoll.core.quality import ROUND_TRIALS, is_short, outlook
 from atoll.core.settings import SettingsError, usual_H
 from atoll.core.wording import shown_speed
+from atoll.launcher.config.plan_file import read_setup
 from atoll.launcher.config.run_folder import file_of_run
-from atoll.launcher.config.sites import read_setup
 from atoll.simulator.prediction import Prediction, predict
 from atoll.simulator.prediction_input import setup_from
 from atoll.simulator.round_traffic import HOUR_S, MEGABIT_BYTES

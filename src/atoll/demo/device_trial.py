@@ -28,7 +28,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.learner.channel import Channel
 from atoll.learner.distributed.devices import has_streams
 from atoll.learner.distributed.operations import (

@@ -2,7 +2,22 @@
 
 The site joins at the start of `fit`, or later if the strategy loads its checkpoint later. The run
 takes its length from `max_epochs` or `max_steps`, and then decides when training ends. Lightning
-validates and saves the merged model.
+validates and saves the merged model, which has the work of all sites.
+
+The callback passes Lightning's hooks on to an `atoll.Site`, its connection to the run:
+
+    on_fit_start           `assign` divides the gradient accumulation among the sites; `join`
+    on_train_start         `share` makes the loaders yield this site's batches
+    on_train_batch_start   `begin_batch` counts the batch, and ends a pause
+    on_train_batch_end     `step` exchanges weights with the run, and says whether to go on
+    on_validation_start    `pause` swaps in the merged model. So does `on_save_checkpoint`
+    on_fit_end             `close` sends the remaining work
+
+A pause outlasts the hook that begins it, because Lightning validates or saves afterwards. The next
+batch hook ends it, which swaps this site's own weights back in.
+
+`atoll run` adds the callback to an unedited script (`learner/unedited/hooks.py`). It also calls
+`continue_curves` and `move_checkpoints`.
 """
 
 from __future__ import annotations
@@ -26,16 +41,29 @@ else:
     from lightning.pytorch import Callback, LightningModule, Trainer, strategies
 
 LIBRARY = atoll.Library(Trainer.__module__.partition(".")[0], last_tried="2.6.6")
-NAMES = (
-    *("accumulate_grad_batches", "estimated_stepping_batches", "num_training_batches"),
-    *("max_steps", "max_epochs", "should_stop"),
-    *("train_dataloader", "lr_scheduler_configs", "optimizers"),
+"""Makes the errors that tell the user when the installed Lightning doesn't fit this adapter."""
+REQUIRED_ATTRIBUTES = (
+    "accumulate_grad_batches",
+    "estimated_stepping_batches",
+    "num_training_batches",
+    "max_steps",
+    "max_epochs",
+    "should_stop",
+    "train_dataloader",
+    "lr_scheduler_configs",
+    "optimizers",
     "strategy.restore_checkpoint_after_setup",
-    *(f"fit_loop.{name}" for name in ("_combined_loader.flattened", "_data_fetcher", "setup_data")),
-    *("val_check_batch", "check_val_every_n_epoch", "fit_loop.epoch_progress.current.processed"),
+    "fit_loop._combined_loader.flattened",
+    "fit_loop._data_fetcher",
+    "fit_loop.setup_data",
+    "val_check_batch",
+    "check_val_every_n_epoch",
+    "fit_loop.epoch_progress.current.processed",
     "fit_loop.epoch_loop.batch_progress.is_last_batch",
-    *(f"fit_loop.{name}" for name in ("max_epochs", "min_epochs")),
-    *(f"fit_loop.epoch_loop.{name}" for name in ("max_steps", "min_steps")),
+    "fit_loop.max_epochs",
+    "fit_loop.min_epochs",
+    "fit_loop.epoch_loop.max_steps",
+    "fit_loop.epoch_loop.min_steps",
 )
 """The attributes of a Trainer that this adapter uses. `check_names` checks these and a few more."""
 
@@ -57,10 +85,14 @@ class AtollCallback(Callback):
         """Undoes what was changed in the script's own objects."""
         self._has_stepped = False
         """Whether any optimizer has stepped during the current batch."""
-        self._config_steps = self._config_epochs = 0
-        """The length in the config, in steps and in epochs; 0 if it has none."""
-        self._resumed_at = (0, 0)
-        """The epoch and step of the checkpoint that was loaded."""
+        self._config_steps = 0
+        """The steps that the Trainer would take without Atoll; 0 if that is unknown or endless."""
+        self._config_epochs = 0
+        """The Trainer's original `max_epochs`; 0 if it has no such limit."""
+        self._resumed_epoch = 0
+        """The epoch of the checkpoint that was loaded, if any."""
+        self._resumed_step = 0
+        """The `global_step` of that checkpoint."""
         self._shared_loaders: object = None
         """The trainer's combined loader whose data was last divided with the other sites."""
         self._epoch_schedulers: list[Any] = []
@@ -80,29 +112,29 @@ class AtollCallback(Callback):
         check_names(trainer)
         self._shared_loaders = None
         move_checkpoints(trainer)  # a default folder has only just been chosen
-        self._config_steps, self._config_epochs = (
-            _steps_of(trainer),
-            max(0, trainer.max_epochs or 0),
-        )
+        self._config_steps = _steps_of(trainer)
+        self._config_epochs = max(0, trainer.max_epochs or 0)  # -1 means no limit
         job = _job_of(trainer, self._config_steps)
         self._undo.callback(setattr, trainer, "accumulate_grad_batches", job.accumulation)
         trainer.accumulate_grad_batches = self._site.assign(job).accumulation
-        if not trainer.strategy.restore_checkpoint_after_setup:
+        if not trainer.strategy.restore_checkpoint_after_setup:  # else `on_train_start` joins
             self._join(trainer, pl_module)
 
     def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the run, and load its current parameters into the model."""
-        # Lightning counts the steps of all optimizers, also for `max_steps`.
+        # `steps_done` needs the unit of the job's length. With two optimizers, `global_step` grows
+        # by 2 per update. `max_steps` is in that unit too, but a length in epochs counts updates.
         num_optimizers = max(1, len(trainer.optimizers)) if self._site.job.epochs else 1
-        steps_done = self._resumed_at[1] // num_optimizers
+        steps_done = self._resumed_step // num_optimizers
         folder = trainer.default_root_dir
         self._site.join(pl_module, trainer.optimizers, steps_done=steps_done, folder=folder)
         for logger in trainer.loggers:
             atoll.wrap(logger, "log_metrics", self._log)
-        if self._config_steps or self.learner.run_steps:
+        is_length_known = self._config_steps or self.learner.run_steps
+        if is_length_known:
             _show_run_in_bar(trainer.progress_bar_callback, lambda: self._site.run_step)
 
-        _raise_limits(trainer, *self._resumed_at)
+        _raise_limits(trainer, self._resumed_epoch, self._resumed_step)
 
         def stepped(*_: object) -> None:
             self._has_stepped = True
@@ -115,8 +147,9 @@ class AtollCallback(Callback):
         self, original: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
     ) -> None:
         """Wraps a logger's `log_metrics` to use the run's step, and to add Atoll's own metrics."""
-        run_step, length = self._site.run_step
-        original({**metrics, **self._site.figures}, run_step if length else step)
+        run_step, total_steps = self._site.run_step
+        atoll_metrics = self._site.figures
+        original({**metrics, **atoll_metrics}, run_step if total_steps else step)
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -124,33 +157,36 @@ class AtollCallback(Callback):
         """Note where the checkpoint is. A site may have trained beyond the config's length, and
         Lightning would refuse to resume unless its limits are raised.
         """
-        self._resumed_at = checkpoint.get("epoch", 0), checkpoint.get("global_step", 0)
+        self._resumed_epoch = checkpoint.get("epoch", 0)
+        self._resumed_step = checkpoint.get("global_step", 0)
         if trainer.state.fn == "fit" and trainer.strategy.restore_checkpoint_after_setup:
-            _raise_limits(trainer, *self._resumed_at)
+            _raise_limits(trainer, self._resumed_epoch, self._resumed_step)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and divide the data with other sites."""
         if trainer.strategy.restore_checkpoint_after_setup:  # as with FSDP and DeepSpeed
             self._join(trainer, pl_module)
-        self._share(trainer)
+        self._share_loaders(trainer)
         self._epoch_schedulers = []
         for config in trainer.lr_scheduler_configs:
-            by_step = config.interval == "step"
-            length = self._config_steps if by_step else self._config_epochs
-            if not by_step and not length:  # the config has steps
+            is_per_step = config.interval == "step"
+            length = self._config_steps if is_per_step else self._config_epochs
+            if not is_per_step and not length:  # there is only `max_steps`: convert it to epochs
                 length = self._config_steps * self._site.job.accumulation / _num_batches(trainer)
-            if atoll.lr_by_progress(config.scheduler, length) and not by_step:
+            follows_run = atoll.lr_by_progress(config.scheduler, length)
+            if follows_run and not is_per_step:
                 self._epoch_schedulers.append(config.scheduler)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Share any new loader, and advance a restarted site's epoch counter to the run's epoch."""
-        self._share(trainer)
-        self._num_validations, epochs = 0, trainer.fit_loop.epoch_progress.current
-        behind = max(0, int(self._site.epoch or 0) - trainer.current_epoch)
+        self._share_loaders(trainer)
+        self._num_validations = 0
+        counters = trainer.fit_loop.epoch_progress.current
+        epochs_behind = max(0, int(self._site.epoch or 0) - trainer.current_epoch)
         for name in ("ready", "started", "processed", "completed"):
-            setattr(epochs, name, getattr(epochs, name) + behind)
+            setattr(counters, name, getattr(counters, name) + epochs_behind)
 
-    def _share(self, trainer: Trainer) -> None:
+    def _share_loaders(self, trainer: Trainer) -> None:
         """Make the training loaders yield this site's batches, unless they already do."""
         loaders = trainer.fit_loop._combined_loader  # noqa: SLF001
         if loaders is not self._shared_loaders:
@@ -167,6 +203,7 @@ class AtollCallback(Callback):
         """End any pause for evaluation or saving, and count the batch's tokens."""
         self._site.begin_batch(batch)
         self._note_best(trainer)  # Lightning saves after all other callbacks
+        # The loader stops early when the run's epoch is over, which Lightning can't foresee.
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch |= self._site.is_last_batch
 
     def on_train_batch_end(
@@ -184,8 +221,9 @@ class AtollCallback(Callback):
             loss = (outputs or {}).get("loss")  # manual optimization may return no loss
             if loss is not None and pl_module.automatic_optimization:
                 loss = loss * trainer.accumulate_grad_batches  # Lightning has divided by that
-            if not self._site.step(loss=loss):
-                trainer.should_stop = True
+            is_running = self._site.step(loss=loss)
+            if not is_running:
+                trainer.should_stop = True  # Lightning ignores this below its minimum length
                 trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
             for scheduler in self._epoch_schedulers:  # don't wait for the site's epoch to end
                 scheduler.step()
@@ -199,13 +237,15 @@ class AtollCallback(Callback):
         Lightning counts this site's batches in an epoch. But a site only trains on a share of the
         epoch, so it might never reach `val_check_batch`.
         """
-        epoch, interval = self._site.epoch, self._val_check_batch
-        if epoch is None or trainer.check_val_every_n_epoch is None or not interval:
+        run_epoch = self._site.epoch  # such as 2.25; None if this site counts its own epochs
+        interval = self._val_check_batch
+        counts_across_epochs = trainer.check_val_every_n_epoch is None
+        if run_epoch is None or counts_across_epochs or not interval:
             return
         num_batches = _num_batches(trainer)
         # `done` is the run's position in this epoch, in the batches of one machine. With 1,000
         # batches and the run at epoch 2.25, it is 250. Only the last batch completes the epoch.
-        done = min(num_batches - 1, (epoch - trainer.current_epoch) * num_batches)
+        done = min(num_batches - 1, (run_epoch - trainer.current_epoch) * num_batches)
         if trainer.fit_loop.epoch_loop.batch_progress.is_last_batch or batch_idx + 1 == num_batches:
             done = num_batches
         is_due = done // interval > self._num_validations
@@ -250,6 +290,7 @@ class AtollCallback(Callback):
         self._site.close()
 
     def _note_best(self, trainer: Trainer) -> None:
+        """Tell the run which checkpoint is the best so far, with a score where lower is better."""
         saver: Any = trainer.checkpoint_callback
         score = getattr(saver, "best_model_score", None)  # only a ModelCheckpoint has one
         if score is not None:
@@ -258,8 +299,8 @@ class AtollCallback(Callback):
 
 def check_names(trainer: Trainer) -> None:
     """Raise JoinError if the library no longer has a name that we rely on."""
-    LIBRARY.require(trainer, *NAMES)
-    LIBRARY.require(Callback, *(name for name in vars(AtollCallback) if name[:3] == "on_"))
+    LIBRARY.require(trainer, *REQUIRED_ATTRIBUTES)
+    LIBRARY.require(Callback, *(name for name in vars(AtollCallback) if name.startswith("on_")))
     LIBRARY.require(strategies, "DeepSpeedStrategy")
 
 
@@ -277,17 +318,21 @@ def _steps_of(trainer: Trainer) -> int:
 
 
 def _job_of(trainer: Trainer, config_steps: int) -> atoll.Job:
+    """Describe the training as it would be on one machine. Its length is in epochs if `max_epochs`
+    would end it, and otherwise in steps.
+    """
     trainer.fit_loop.setup_data()  # with only `max_steps`, Lightning hasn't created the loaders yet
     data = atoll.data_of(trainer.train_dataloader)
-    counts_epochs = config_steps not in (0, trainer.max_steps)
-    if counts_epochs:  # `limit_train_batches` may shorten them
+    # `config_steps` comes from whichever of `max_steps` and `max_epochs` is reached first.
+    ends_by_epochs = config_steps not in (0, trainer.max_steps)
+    if ends_by_epochs:  # `limit_train_batches` may shorten an epoch
         data = replace(data, num_batches=int(trainer.num_training_batches))
     is_on_host = all(parameter.is_cpu for parameter in trainer.lightning_module.parameters())
     return atoll.Job(
         replace(data, batch_size=data.batch_size or 1),
         trainer.accumulate_grad_batches,
-        steps=0 if counts_epochs else config_steps,
-        epochs=trainer.max_epochs if counts_epochs else 0,
+        steps=0 if ends_by_epochs else config_steps,
+        epochs=trainer.max_epochs if ends_by_epochs else 0,
         replicas=(trainer.distributed_sampler_kwargs or {}).get("num_replicas", 0),
         is_offloaded=is_on_host and trainer.strategy.root_device.type != "cpu",
         has_fixed_accumulation=isinstance(trainer.strategy, strategies.DeepSpeedStrategy),
@@ -305,6 +350,7 @@ def move_checkpoints(trainer: Trainer) -> None:
 def continue_curves(trainer: Trainer, curve: str) -> None:
     """Write TensorBoard's events to a folder named `curve`, unless the script has named one.
 
+    A restarted site then continues its curve, instead of beginning a new `version_N` folder.
     The logger keeps its own version, which also decides where the checkpoints go.
     """
     for logger in trainer.loggers:
@@ -325,20 +371,29 @@ def _show_run_in_bar(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> No
     ) -> None:
         nonlocal has_begun
         step, length = step_of_run()
-        if not has_begun:  # what the run did before says nothing about the speed
+        if not has_begun:  # set up the bar once, with the class's unwrapped method
             type(bar).on_train_epoch_start(bar, trainer, module)
-        if not is_rich:
-            shown = bar.train_progress_bar
-            shown.desc, shown.total = "Run", length
-            shown.initial = shown.initial if has_begun else step
-        elif bar.progress is not None and bar.train_progress_bar_id is not None:
-            change = bar.progress.update if has_begun else bar.progress.reset
-            change(bar.train_progress_bar_id, description="Run", total=length, completed=step)
+        update_bar = _update_rich_bar if is_rich else _update_tqdm_bar
+        update_bar(bar, step, length, has_begun)
         has_begun = True
-        original(trainer, module, outputs, batch, step - 1)
+        original(trainer, module, outputs, batch, step - 1)  # the bar shows `batch_idx + 1`
 
     atoll.wrap(bar, "on_train_epoch_start", lambda *_: None)
     atoll.wrap(bar, "on_train_batch_end", on_batch_end)
+
+
+def _update_tqdm_bar(bar: Any, step: int, length: int, has_begun: bool) -> None:
+    """Give the bar the run's length. Its speed only counts the steps since the first call."""
+    tqdm = bar.train_progress_bar
+    tqdm.desc, tqdm.total = "Run", length
+    tqdm.initial = tqdm.initial if has_begun else step
+
+
+def _update_rich_bar(bar: Any, step: int, length: int, has_begun: bool) -> None:
+    """Like `_update_tqdm_bar`, for a `RichProgressBar`."""
+    if bar.progress is not None and bar.train_progress_bar_id is not None:
+        change = bar.progress.update if has_begun else bar.progress.reset
+        change(bar.train_progress_bar_id, description="Run", total=length, completed=step)
 
 
 def _raise_limits(trainer: Trainer, epoch: int, step: int) -> None:
@@ -349,6 +404,7 @@ def _raise_limits(trainer: Trainer, epoch: int, step: int) -> None:
     """
     loop = trainer.fit_loop
     if loop.max_epochs is not None and loop.max_epochs >= 0:
+        # `epoch` counts from 0, so `epoch + 1` epochs are done when it ends. Allow one more.
         loop.max_epochs = max(loop.max_epochs, epoch + 2)
     if loop.epoch_loop.max_steps >= 0:
         loop.epoch_loop.max_steps = max(loop.epoch_loop.max_steps, step + 1)

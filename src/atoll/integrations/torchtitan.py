@@ -13,7 +13,8 @@ Each wrapper gets the original method as its first argument. In the order of the
     optim_step                  `_step` reports the step, and exchanges weights with the run
     save_checkpoint, validate   `_save` and `_validate` swap in the merged model meanwhile
 
-The other wrappers copy metrics between torchtitan's loggers and Atoll's dashboard.
+The other wrappers copy metrics between torchtitan's loggers and Atoll's dashboard. The adapter
+reaches the run through an `atoll.Site`. `learner/unedited/hooks.py` is the caller of this module.
 """
 
 from __future__ import annotations
@@ -79,9 +80,12 @@ class TitanLearner:
     def __init__(self, trainer: Any) -> None:
         LIBRARY.require(trainer, *REQUIRED_ATTRIBUTES)
         self._trainer = trainer
+        """Has the loop, the data, the validator and the metrics."""
         self._engine = trainer.engine
+        """Has the model, the optimizers and the checkpoints."""
         self._config = trainer.config
         self._site = atoll.Site(library=LIBRARY)
+        """The connection to the run. `atoll run` provides the invite and the site's name."""
         self._is_running = True
         """False once a step has found that the run is over."""
         self._expected_calls = {"load_checkpoint"}
@@ -91,13 +95,16 @@ class TitanLearner:
     def connect(self) -> None:
         """Wrap the trainer's methods."""
         trainer, metrics = self._trainer, self._trainer.metrics_processor
-        is_0_4 = hasattr(metrics, "logger")  # torchtitan 0.4 has one logger, and 0.5 a list
-        if not is_0_4:
-            offload = "config.parallelism.fsdp_enable_cpu_offloading"
-            LIBRARY.require(trainer, "metrics_processor.loggers", offload)
+        is_version_0_4 = hasattr(metrics, "logger")  # torchtitan 0.4 has one logger, and 0.5 a list
+        if not is_version_0_4:
+            LIBRARY.require(
+                trainer,
+                "metrics_processor.loggers",
+                "config.parallelism.fsdp_enable_cpu_offloading",
+            )
         if self._config.validator is not None:
             LIBRARY.require(trainer, "validator")
-        loggers = [metrics.logger] if is_0_4 else metrics.loggers
+        loggers = [metrics.logger] if is_version_0_4 else metrics.loggers
         wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
             (self._engine, "load_checkpoint", self._load_and_join),
             (self._engine, "optim_step", self._step),
@@ -105,7 +112,7 @@ class TitanLearner:
             (trainer, "microbatch_generator", self._own_batches),
             (trainer, "should_continue_training", self._should_continue),
             (getattr(trainer, "validator", None), "validate", self._validate),
-            (metrics, "log" if is_0_4 else "log_async", self._show_loss),
+            (metrics, "log" if is_version_0_4 else "log_async", self._show_loss),
             (metrics, "log_validation", self._show_held_out_loss),
             *((logger, "log", self._log) for logger in loggers),
         ]

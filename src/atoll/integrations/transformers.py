@@ -6,6 +6,19 @@ the other sites. It makes the learning rate, the logs and the progress bar follo
 progress. `Trainer` evaluates and saves the merged model, so early stopping and
 `load_best_model_at_end` are also based on the merged model.
 
+The callback passes the Trainer's calls on to an `atoll.Site`, its connection to the run:
+
+    prepare           `assign` divides the gradient accumulation. See `_patch_trainer_class`
+    on_train_begin    `join` loads the run's weights, and `share` picks this site's samples
+    on_step_begin     `resume` ends a pause, which swaps this site's own weights back in
+    _training_step    `begin_batch` counts each micro-batch
+    on_step_end       `step` exchanges weights with the run. Then `pause` swaps in the merged model,
+                      if the Trainer is about to evaluate or save. `on_epoch_end` pauses likewise
+    on_train_end      `close` sends the remaining work
+
+`atoll run` adds the callback to an unedited script, and calls `continue_curves`
+(`learner/unedited/hooks.py`).
+
 `state.global_step` stays the count of this site's own steps, because resuming depends on it.
 """
 
@@ -32,25 +45,46 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 import atoll
 
-ENDLESS = 10**9
+ENDLESS_EPOCHS = 10**9
 """The number of epochs that the Trainer is given, so that it never stops by itself. A site may have
 to make up for other sites that are away."""
 LIBRARY = atoll.Library("transformers", last_tried="5.27.1")
+"""Makes the errors that tell the user when the installed library doesn't fit this adapter."""
 ACCELERATE = atoll.Library("accelerate", last_tried="1.16.0")
-NAMES = (
-    *("create_scheduler", "lr_scheduler", "training_step"),
-    *(f"callback_handler.{name}" for name in ("callbacks", "on_log", "train_dataloader")),
-    *(f"callback_handler.{name}" for name in ("model", "optimizer", "lr_scheduler")),
-    *(f"args.{name}" for name in ("gradient_accumulation_steps", "train_batch_size", "world_size")),
-    *(f"args.{name}" for name in ("max_steps", "num_train_epochs", "ignore_data_skip")),
-    *(f"args.{name}" for name in ("learning_rate", "max_grad_norm", "deepspeed_plugin")),
-    *(f"args.{name}" for name in ("eval_strategy", "save_strategy", "load_best_model_at_end")),
-    *(f"state.{name}" for name in ("global_step", "max_steps", "num_train_epochs", "epoch")),
-    *(f"control.should_{name}" for name in ("training_stop", "evaluate", "save")),
+REQUIRED_ATTRIBUTES = (
+    "create_scheduler",
+    "lr_scheduler",
+    "training_step",
+    "callback_handler.callbacks",
+    "callback_handler.on_log",
+    "callback_handler.train_dataloader",
+    "callback_handler.model",
+    "callback_handler.optimizer",
+    "callback_handler.lr_scheduler",
+    "args.gradient_accumulation_steps",
+    "args.train_batch_size",
+    "args.world_size",
+    "args.max_steps",
+    "args.num_train_epochs",
+    "args.ignore_data_skip",
+    "args.learning_rate",
+    "args.max_grad_norm",
+    "args.deepspeed_plugin",
+    "args.eval_strategy",
+    "args.save_strategy",
+    "args.load_best_model_at_end",
+    "state.global_step",
+    "state.max_steps",
+    "state.num_train_epochs",
+    "state.epoch",
+    "control.should_training_stop",
+    "control.should_evaluate",
+    "control.should_save",
 )
 """The attributes of a Trainer that this adapter uses. `check_names` checks these and a few more."""
-SHARING_SIZES = ("tp_size", "cp_size")
-"""The sizes of the kinds of parallelism in which several processes work on the same batch."""
+PARALLEL_SIZES = ("tp_size", "cp_size")
+"""The sizes of tensor and context parallelism, in which several processes share a batch.
+Sequence parallelism (`sp_size`) does too, but `check_names` doesn't require that attribute."""
 
 log = logging.getLogger("atoll.learner")
 
@@ -69,10 +103,12 @@ class AtollCallback(TrainerCallback):
         options: atoll.SiteOptions | None = None,
     ):
         self._site = atoll.Site(invite, name, options, LIBRARY)
-        self._trainer: Any = None
+        self._scheduler_maker: Any = None
         """The Trainer, if it has created its scheduler itself and so can create another."""
-        self._config_steps = self._scheduled_steps = 0
-        """The number of steps in the config, and the number that the scheduler was created for."""
+        self._config_steps = 0
+        """The steps that the Trainer would take without Atoll."""
+        self._scheduled_steps = 0
+        """The number of steps that the scheduler's curve was last built for."""
         self._undo = ExitStack()
         """Restores the original gradient accumulation in the Trainer's arguments."""
         self._loss: Any = None
@@ -91,8 +127,8 @@ class AtollCallback(TrainerCallback):
         loop.
 
         `values_for` calls the Trainer's `set_initial_training_values` with given arguments. Returns
-        the values that the loop should use: `ENDLESS` epochs first, and the config's `max_steps`
-        last.
+        the tuple that the loop should use in place of that method's: its first item is the number
+        of epochs (now `ENDLESS_EPOCHS`), and its last is the config's `max_steps`.
         """
         self._undo.close()  # the Trainer tries again if it has run out of memory
         check_names(trainer)
@@ -104,7 +140,7 @@ class AtollCallback(TrainerCallback):
         own_accumulation = args.gradient_accumulation_steps
         self._undo.callback(setattr, args, "gradient_accumulation_steps", own_accumulation)
         args.gradient_accumulation_steps = assignment.accumulation
-        if assignment.reading != "own":
+        if assignment.reading != "own":  # the sites divide the samples among them
             args.ignore_data_skip = True  # the run knows which samples have been read
         self._wrap_methods(trainer)
         # For a stream without a length, the Trainer makes an epoch `max_steps` steps long. This
@@ -112,12 +148,13 @@ class AtollCallback(TrainerCallback):
         longer = copy(args)
         if args.max_steps > 0:
             longer.max_steps *= assignment.division
-        return (ENDLESS, *values_for(longer)[1:-1], self._config_steps)
+        return (ENDLESS_EPOCHS, *values_for(longer)[1:-1], self._config_steps)
 
     def _wrap_methods(self, trainer: Trainer) -> None:
         """Count the Trainer's batches, and let its loggers and progress bar see the run's step."""
-        makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer
-        self._trainer = trainer if makes_scheduler else None
+        # A scheduler that exists already is the script's, or is from this Trainer's last training.
+        makes_scheduler = trainer.lr_scheduler is None or trainer is self._scheduler_maker
+        self._scheduler_maker = trainer if makes_scheduler else None
         atoll.wrap(trainer, "training_step", self._training_step)
         atoll.wrap(trainer.callback_handler, "on_log", self._with_run_step)
         for callback in trainer.callback_handler.callbacks:
@@ -141,11 +178,13 @@ class AtollCallback(TrainerCallback):
         if self._site.has_joined:  # the Trainer may evaluate before it trains
             state = copy(state)
             state.global_step, state.max_steps = self._site.run_step
-            bar = getattr(getattr(original, "__self__", None), "training_bar", None)
+            owner = getattr(original, "__self__", None)
+            bar = getattr(owner, "training_bar", None)  # only a ProgressCallback has one
             if bar is not None:
                 bar.total = state.max_steps
             if rest and isinstance(rest[-1], dict):  # the metrics to log
-                rest[-1].update(self._site.figures)
+                atoll_metrics = self._site.figures
+                rest[-1].update(atoll_metrics)
         return original(args, state, *rest, **more)
 
     def on_train_begin(
@@ -163,11 +202,16 @@ class AtollCallback(TrainerCallback):
         """Join, and load the run's current parameters into the model."""
         if logging.getLogger("atoll").level == logging.NOTSET:  # many scripts silence all libraries
             logging.getLogger("atoll").setLevel(logging.INFO)
-        if (state.num_train_epochs, state.max_steps) != (ENDLESS, self._config_steps):
+        if (state.num_train_epochs, state.max_steps) != (ENDLESS_EPOCHS, self._config_steps):
             raise LIBRARY.changed("its loop doesn't follow set_initial_training_values")
-        more = {"folder": args.output_dir, "tokenizer": processing_class}
-        self._site.join(model, optimizer, steps_done=state.global_step, **more)
-        self._site.watch(model)
+        self._site.join(
+            model,
+            optimizer,
+            steps_done=state.global_step,
+            folder=args.output_dir,
+            tokenizer=processing_class,
+        )
+        self._site.watch(model)  # counts the tokens that go into it
         self._site.share(train_dataloader)
         self._scheduled_steps = state.max_steps
         atoll.lr_by_progress(lr_scheduler, state.max_steps)
@@ -177,11 +221,12 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Put this learner's own latest work back into the model, and follow the run's length."""
         self._site.resume()
-        length = self.learner.run_steps or self._config_steps
-        state.max_steps = max(length, state.global_step + 2)  # or the Trainer would stop itself
-        if length != self._scheduled_steps and self._trainer is not None:
+        length = self.learner.run_steps or self._config_steps  # the former is 0 for a token budget
+        # The Trainer stops itself at `max_steps`, and this step ends at `global_step + 1`.
+        state.max_steps = max(length, state.global_step + 2)
+        if length != self._scheduled_steps and self._scheduler_maker is not None:
             self._scheduled_steps = length
-            _reschedule(self._trainer, length)
+            _reschedule(self._scheduler_maker, length)
 
     def on_step_end(
         self,
@@ -194,17 +239,23 @@ class AtollCallback(TrainerCallback):
         """Report the step to the learner, and stop training if the run is over."""
         applied = not getattr(optimizer, "step_was_skipped", False)
         loss, self._loss = self._loss, None
-        if not self._site.step(loss=loss, applied=applied):
+        is_running = self._site.step(loss=loss, applied=applied)
+        if not is_running:
             control.should_training_stop = True
-            if self.learner.why_over:  # as the Trainer does after its own last step
+            if self.learner.why_over:  # empty if a signal, such as SIGTERM, has stopped the site
+                # Evaluate and save, as the Trainer does after its own last step.
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
         state.epoch = self._site.epoch or state.epoch
-        self.on_epoch_end(args, state, control)
+        self._pause_if_needed(args, control)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
+        """The Trainer may also evaluate or save after an epoch."""
+        self._pause_if_needed(args, control)
+
+    def _pause_if_needed(self, args: TrainingArguments, control: TrainerControl) -> None:
         """Swap in the merged model if the Trainer is about to evaluate or save."""
         may_load_best = control.should_training_stop and args.load_best_model_at_end
         if control.should_evaluate or control.should_save or may_load_best:
@@ -256,10 +307,12 @@ class AtollCallback(TrainerCallback):
 
 def check_names(trainer: Trainer) -> None:
     """Raise JoinError if the library no longer has a name that we rely on."""
-    LIBRARY.require(trainer, *NAMES)
-    LIBRARY.require(TrainerCallback, *(name for name in vars(AtollCallback) if name[:3] == "on_"))
+    LIBRARY.require(trainer, *REQUIRED_ATTRIBUTES)
+    LIBRARY.require(
+        TrainerCallback, *(name for name in vars(AtollCallback) if name.startswith("on_"))
+    )
     if LIBRARY.is_at_least(5):
-        sizes = (f"parallelism_config.{name}" for name in SHARING_SIZES)
+        sizes = (f"parallelism_config.{name}" for name in PARALLEL_SIZES)
         LIBRARY.require(trainer.args, "parallelism_config", *sizes)
     ACCELERATE.require(AcceleratedOptimizer, "step_was_skipped")
 
@@ -292,15 +345,18 @@ def _patch_trainer_class() -> None:
 def _job_of(
     trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: Callable[[Any], Any]
 ) -> atoll.Job:
+    """Describe the training as it would be on one machine. See `prepare` for `values_for`."""
     data = replace(atoll.data_of(loader), batch_size=args.train_batch_size)
     accumulation = args.gradient_accumulation_steps
-    # Trainers that generate have already built a loader whose batches are whole steps.
+    # Trainers that generate text have already built a loader whose batches are whole steps, so
+    # their accumulation can't be changed any more.
     loaded_samples = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
-    loads_steps = accumulation > 1 and loaded_samples == accumulation * args.train_batch_size
+    loads_whole_steps = accumulation > 1 and loaded_samples == accumulation * args.train_batch_size
     if args.max_steps <= 0:  # with sequence parallelism, an epoch has more batches than the loader
         one_epoch = copy(args)
         one_epoch.num_train_epochs = one_epoch.gradient_accumulation_steps = 1
-        data = replace(data, num_batches=values_for(one_epoch)[-1])
+        batches_per_epoch = values_for(one_epoch)[-1]  # `max_steps`, with one batch per step
+        data = replace(data, num_batches=batches_per_epoch)
     return atoll.Job(
         data,
         accumulation,
@@ -309,7 +365,7 @@ def _job_of(
         training=atoll.guess_training(trainer),
         replicas=_replicas(args),
         is_offloaded=_is_offloaded(args),
-        has_fixed_accumulation=loads_steps,
+        has_fixed_accumulation=loads_whole_steps,
         learning_rate=float(args.learning_rate),
         clipping=args.max_grad_norm or 0.0,
     )
@@ -319,8 +375,8 @@ def _is_offloaded(args: TrainingArguments) -> bool:
     """Whether the optimizer runs on the CPU. If this misses a case, the batch is divided, which is
     slower but still correct.
     """
-    zero = getattr(args.deepspeed_plugin, "deepspeed_config", {})
-    device = zero.get("zero_optimization", {}).get("offload_optimizer", {}).get("device")
+    deepspeed = getattr(args.deepspeed_plugin, "deepspeed_config", {})
+    device = deepspeed.get("zero_optimization", {}).get("offload_optimizer", {}).get("device")
     fsdp = getattr(args, "fsdp_plugin_args", None) or {}
     is_fsdp_offloaded = fsdp.get("cpu_offload") or os.environ.get("FSDP_OFFLOAD_PARAMS") == "true"
     return device in ("cpu", "nvme") or bool(is_fsdp_offloaded)
@@ -329,7 +385,7 @@ def _is_offloaded(args: TrainingArguments) -> bool:
 def _replicas(args: TrainingArguments) -> int:
     """How many processes read their own batches. Processes that share a batch count as one."""
     config = getattr(args, "parallelism_config", None)
-    sharing = [getattr(config, name, 1) or 1 for name in (*SHARING_SIZES, "sp_size")]
+    sharing = [getattr(config, name, 1) or 1 for name in (*PARALLEL_SIZES, "sp_size")]
     return max(1, int(args.world_size) // math.prod(sharing))
 
 
@@ -341,6 +397,7 @@ def continue_curves(trainer: Trainer, curve: str) -> None:
     args = trainer.args
     folder = str(Path(args.output_dir, "runs", curve))
     # Before version 5, the folder is `logging_dir`, and the run is named after `output_dir`.
+    # Only replace the default folder, such as runs/Jan31_09-30-00_myhost.
     if re.search(r"runs/[^/]+_\d\d-\d\d-\d\d_[^/]*$", getattr(args, "logging_dir", None) or ""):
         args.logging_dir = folder
     if args.run_name == args.output_dir:

@@ -14,7 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.ports import free_port
+from atoll.launcher.config.run_folder import RunFolder
 
 EXIT_S = 10.0
 """How long this process waits at exit for the syncer to stop."""

@@ -9,7 +9,11 @@ the status that comes with it. If a place doesn't answer, its parts keep their l
 
 A part's `PartState` has a `phase`: "waiting" (queued), "running", "over" (exited with 0), "failed"
 or "stopped". Its `node` is what the supervisor on its machine reports, and its `stamp` is a hash of
-the configuration that it was started with. The `Status` is the syncer's view of the run.
+the configuration that it was started with. It `is_active` while it is waiting or running.
+
+The `Status` is the syncer's view of the run: a dict that is empty until the syncer has answered. It
+has its own "phase", which is the run's. Its "finished" and "given_up" list the sites whose loops
+have ended, and those that have failed for good.
 
 The core goes through four stages:
 
@@ -70,6 +74,7 @@ class Observation:
     """The result of one poll of the syncer and of some places."""
 
     now_s: float
+    """The time of the poll, on the driver's clock."""
     status: Status = field(default_factory=Status)
     why_silent: str = ""
     """Why the syncer didn't answer, in which case `status` is its last known one. Else empty."""
@@ -136,6 +141,7 @@ class LaunchCore:
     repeat: str = REPEAT
     """The phrase that tells the user how to run `atoll up` again."""
     stage: Literal["syncer", "sites", "following", "over"] = "syncer"
+    """What `up` is waiting for. See the table at the top of this file."""
     states: dict[str, PartState] = field(default_factory=dict)
     """The last known state of each part."""
     status: Status = field(default_factory=Status)
@@ -143,7 +149,8 @@ class LaunchCore:
     started: list[str] = field(default_factory=list)
     """The names of the parts that this command has started."""
     awaited_sites: dict[str, float] = field(default_factory=dict)
-    """The started sites that are still awaited, each with the last time it wasn't "unreachable"."""
+    """The started sites whose first step is still awaited. Each has the last time at which it
+    didn't report that it can't reach the syncer, from which `UNREACHABLE_S` counts."""
     outcome: Outcome | None = None
     """Set in the stage "over". An unfinished run that has lost all its sites counts as suspended.
     """
@@ -151,7 +158,7 @@ class LaunchCore:
     """The run's events up to this Unix time are old, or have been shown already."""
     _old_processes: dict[str, str] = field(default_factory=dict)
     """Each site's process before this command started it, whose steps don't count as joining."""
-    _changes: list[str] = field(default_factory=list)
+    _training_changes: list[str] = field(default_factory=list)
     """What Atoll changes in the sites' training. Shown once the sites have started."""
     _syncer_deadline_s: float = math.inf
     """When `up` fails if the starting syncer still hasn't answered."""
@@ -160,6 +167,7 @@ class LaunchCore:
     _failing_since_s: dict[str, float] = field(default_factory=dict)
     """For each place whose last poll failed, when it began to fail."""
     _silent_places: set[str] = field(default_factory=set)
+    """The failing places that have been failing for more than `SILENT_S`."""
     _emitted: set[object] = field(default_factory=set)
     """The subjects for which `_emit_once` has emitted an action."""
     _first_site_with: dict[problems.Problem, str] = field(default_factory=dict)
@@ -260,15 +268,15 @@ class LaunchCore:
 
     def parts_to_start(self) -> list[Part]:
         """The parts that have to be started, or restarted with a changed configuration."""
-        return [part for part in self.parts.values() if not self._is_current(part)]
+        return [part for part in self.parts.values() if not self._needs_no_start(part)]
 
-    def _is_current(self, part: Part) -> bool:
+    def _needs_no_start(self, part: Part) -> bool:
         """Whether a part can be left alone: it is unchanged, and either active or finished."""
         state = self.state_of(part.name)
         if not self._is_unchanged(part):
             return False
         if state.phase == "over" and not part.is_syncer:
-            if not self._is_current(self.parts[SYNCER]):
+            if not self._needs_no_start(self.parts[SYNCER]):
                 return False  # the syncer's new settings may make the run longer
             # If the run is stuck without sites, this site may have to make up for lost work.
             has_active_site = any(site.is_active for site in self.sites.values())
@@ -312,7 +320,7 @@ class LaunchCore:
         if self.stage == "syncer":
             place = self.parts[SYNCER].table.on
             pauses_s = {place: pauses_s[place]}
-        if self._idle_since_s < math.inf:  # the run is about to end, which needs fresh states
+        if self._is_idle:  # the run is about to end, which needs fresh states
             return list(pauses_s)
         is_healthy = not self.status.get("missing") and not self._is_health_unknown
         is_uneventful = self.stage == "following" and is_healthy and not self.has_ended
@@ -331,22 +339,23 @@ class LaunchCore:
         is_syncer_starting = self.stage == "syncer" and bool(observation.why_silent)
         if not is_syncer_starting or self.has_ended:
             actions += self._handle_status(observation.status)
-            if observation.silent_s > STALE_S and not self.has_ended:
+            is_status_stale = observation.silent_s > STALE_S
+            if is_status_stale and not self.has_ended:
                 place = self.parts[SYNCER].table.on
                 self.status = with_unknown_health(
                     self.status, self.reachable_states, place, self.repeat
                 )
-        answered = [
+        fresh_parts = [
             name for name, part in self.parts.items() if part.table.on in observation.states
         ]
         if self.stage == "syncer":
-            return [*actions, *self._await_syncer(observation, SYNCER in answered)]
+            return [*actions, *self._await_syncer(observation, SYNCER in fresh_parts)]
         if self.was_stopped:
             why = self.explain_once(self.status.get("stopped_problem", ""), "the run")
             return [Fail("", f"the run is stopped: {why or self.status['stopped_why']}")]
         if self.stage == "sites":
-            return [*actions, *self._await_sites(observation.now_s, answered)]
-        return [*actions, *self._follow(observation, before, answered)]
+            return [*actions, *self._await_sites(observation.now_s, fresh_parts)]
+        return [*actions, *self._follow(observation, before, fresh_parts)]
 
     # ------------------------------------------------------------ observations
 
@@ -364,7 +373,7 @@ class LaunchCore:
             status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
         elif have_loops_ended and status["phase"] == TRAINING:
             status["health"] |= {"state": ENDING, "why": LOOPS_ENDED}
-        self.status = status or self.status
+        self.status = status or self.status  # an empty status doesn't replace a known one
         if why := status.get("merging_why"):
             kind = "a new model" if status["merges_as_new"] else "a fine-tune"
             yield from self._emit_once(why, Show("run", f"is merged as {kind}: {why}"))
@@ -435,7 +444,13 @@ class LaunchCore:
         return any(state.is_active or state.phase == "over" for state in self.sites.values())
 
     @property
+    def _is_idle(self) -> bool:
+        """Whether the last poll has found no site to wait for."""
+        return self._idle_since_s < math.inf
+
+    @property
     def _is_health_unknown(self) -> bool:
+        """Whether the syncer has been silent for so long that `handle` has marked its status."""
         return self.status.get("health", {}).get("state") == UNKNOWN
 
     def _is_on_silent_place(self, name: str) -> bool:
@@ -462,15 +477,13 @@ class LaunchCore:
         else:
             yield from self._show_new_crash(SYNCER)
 
-    def _await_sites(self, now_s: float, answered: Collection[str]) -> Iterator[Action]:
+    def _await_sites(self, now_s: float, fresh_parts: Collection[str]) -> Iterator[Action]:
         """The stage "sites": move on once no started site has to be awaited any more.
 
-        `answered` has the parts whose states are from this poll.
+        `fresh_parts` has the parts whose states are from this poll.
         """
-        if (
-            self.awaited_sites
-        ):  # remember the changes: after a short run, the status no longer has them
-            self._changes = self.status.get("changes") or self._changes
+        if self.awaited_sites:  # save the changes now: after a short run, the status lacks them
+            self._training_changes = self.status.get("changes") or self._training_changes
         if not self.state_of(SYNCER).is_active and not self.has_ended:
             yield Fail(SYNCER)
         for name in list(self.awaited_sites):
@@ -487,14 +500,16 @@ class LaunchCore:
                 yield from self._handle_site(name, was_active=True, is_fresh=True)
             elif state.node.is_sent_home:  # the syncer has told it to exit
                 del self.awaited_sites[name]
-            elif name in answered:
-                yield from self._await_site(name, now_s)
+            elif name in fresh_parts:
+                yield from self._check_starting_site(name, now_s)
         has_ended_for_good = self.has_ended and not self.continues
         if not self.awaited_sites or self.is_suspended or has_ended_for_good:
             self.stage = "following"
             self.awaited_sites = {}
-            if self._changes:
-                yield Show("run", f"has begun. This is {HEADING}:", "\n".join(self._changes))
+            if self._training_changes:
+                yield Show(
+                    "run", f"has begun. This is {HEADING}:", "\n".join(self._training_changes)
+                )
 
     def _has_stepped_since_start(self, name: str) -> bool:
         """Whether the syncer has seen a step from the process that this command has started."""
@@ -503,7 +518,7 @@ class LaunchCore:
             return False
         return site["process"] != self._old_processes.get(name) and bool(site["step"])
 
-    def _await_site(self, name: str, now_s: float) -> Iterator[Action]:
+    def _check_starting_site(self, name: str, now_s: float) -> Iterator[Action]:
         """Fail if a site that hasn't stepped yet can't start. Otherwise show what it prints."""
         state = self.states[name]
         if state.node.stage != "unreachable":
@@ -517,16 +532,19 @@ class LaunchCore:
             yield PartAction("show_start", name)
 
     def _follow(
-        self, observation: Observation, before: Mapping[str, PartState], answered: Collection[str]
+        self,
+        observation: Observation,
+        before: Mapping[str, PartState],
+        fresh_parts: Collection[str],
     ) -> Iterator[Action]:
         """The stage "following": report what happens to the parts, and end when no site remains.
 
-        `before` has the parts' states before this poll, and `answered` the parts with new states.
+        `before` has the parts' states before this poll. `fresh_parts` have states from this poll.
         """
         yield from self._handle_syncer(was_active=before.get(SYNCER, NOT_THERE).is_active)
         for name in self.sites:
             was_active = before.get(name, NOT_THERE).is_active
-            yield from self._handle_site(name, was_active, is_fresh=name in answered)
+            yield from self._handle_site(name, was_active, is_fresh=name in fresh_parts)
         if self._has_lost_touch():
             why = self.status["health"]["why"]
             yield Fail("", f"no site that answers is running any more, and there is {why}")
@@ -553,25 +571,7 @@ class LaunchCore:
         have_all_stopped = bool(reachable) and not any(state.is_active for state in reachable)
         return have_all_stopped and self._is_on_silent_place(SYNCER) and self._is_health_unknown
 
-    def _end_if_idle(self, observation: Observation) -> Iterator[Action]:
-        """End `up` if there is no site left to wait for."""
-        if any(self._is_worth_waiting_for(name) for name in self.sites):
-            self._idle_since_s = math.inf
-            return
-        # End at the second idle poll at the earliest: only its status is newer than the last exit.
-        was_idle = self._idle_since_s < math.inf
-        if was_idle and not self._may_end_soon(observation):
-            yield from self._end()
-        self._idle_since_s = min(self._idle_since_s, observation.now_s)
-
-    def _is_worth_waiting_for(self, name: str) -> bool:
-        """Whether `up` should keep following the run because of this site."""
-        state = self.state_of(name)
-        if (self.has_ended or self.is_suspended) and self._is_on_silent_place(name):
-            return False  # its machine may come back, but that no longer matters
-        if self.is_suspended and state.phase == "waiting":
-            return False  # a queued site costs nothing, and stays queued until the run continues
-        return state.is_active
+    # ------------------------------------------------------------ one site
 
     def _handle_site(self, name: str, was_active: bool, is_fresh: bool) -> Iterator[Action]:
         """Report what has happened to a site, and stop it if it is no longer needed.
@@ -604,10 +604,8 @@ class LaunchCore:
         if self._is_finish_unreported(name):
             yield from self._emit_once((name, self.status["epoch"]), PartAction("finish", name))
         has_failed_midway = state.phase == "failed" and state.node.finished_steps is None
-        is_unreported = self._status_lacks("given_up", name) and self._status_lacks(
-            "finished", name
-        )
-        if has_failed_midway and is_unreported:
+        is_not_given_up = self._status_lacks("given_up", name)
+        if has_failed_midway and is_not_given_up and self._status_lacks("finished", name):
             yield from self._emit_once((name, self.status["epoch"]), PartAction("give_up", name))
 
     def _is_finish_unreported(self, name: str) -> bool:
@@ -621,8 +619,31 @@ class LaunchCore:
 
     def _status_lacks(self, key: Literal["finished", "given_up"], name: str) -> bool:
         """Whether the run is still going, and the status has a list `key` without this site."""
-        is_run_going = "epoch" in self.status and not (self.has_ended or self.is_suspended)
+        has_status = "epoch" in self.status
+        is_run_going = has_status and not (self.has_ended or self.is_suspended)
         return is_run_going and key in self.status and name not in self.status[key]
+
+    # ------------------------------------------------------------ the end of `up`
+
+    def _end_if_idle(self, observation: Observation) -> Iterator[Action]:
+        """End `up` if there is no site left to wait for."""
+        if any(self._is_worth_waiting_for(name) for name in self.sites):
+            self._idle_since_s = math.inf
+            return
+        # End at the second idle poll at the earliest: only its status is newer than the last exit.
+        was_idle = self._is_idle
+        if was_idle and not self._may_end_soon(observation):
+            yield from self._end()
+        self._idle_since_s = min(self._idle_since_s, observation.now_s)
+
+    def _is_worth_waiting_for(self, name: str) -> bool:
+        """Whether `up` should keep following the run because of this site."""
+        state = self.state_of(name)
+        if (self.has_ended or self.is_suspended) and self._is_on_silent_place(name):
+            return False  # its machine may come back, but that no longer matters
+        if self.is_suspended and state.phase == "waiting":
+            return False  # a queued site costs nothing, and stays queued until the run continues
+        return state.is_active
 
     def _may_end_soon(self, observation: Observation) -> bool:
         """Whether to wait although no site remains, because the syncer may yet end the run."""
@@ -631,15 +652,17 @@ class LaunchCore:
         phases = {state.phase for state in self.sites.values()}
         have_all_exited = phases <= {"over", "failed"}
         idle_s = observation.now_s - self._idle_since_s
-        if observation.why_silent and "over" in phases and idle_s < START_S:
+        is_syncer_silent = bool(observation.why_silent)
+        if is_syncer_silent and "over" in phases and idle_s < START_S:
             return True  # a site has finished while the syncer restarts, which may take long
-        if have_all_exited and (idle_s < ANSWER_S or self.status.get("live")):
+        has_live_sites = bool(self.status.get("live"))
+        if have_all_exited and (idle_s < ANSWER_S or has_live_sites):
             return True  # the syncer may not have noticed the exits yet, or still counts sites
         return self.status.get("phase") == FINISHING
 
     def _end(self) -> Iterator[Action]:
         """Enter the stage "over", set `outcome`, and show the results of one site."""
-        run = self.parts[SYNCER].run
+        run_name = self.parts[SYNCER].run
         sites = self.sites
         self.stage = "over"
         self.outcome = outcome_in(self.status) if self.has_ended else "suspended"
@@ -653,7 +676,8 @@ class LaunchCore:
             if sites[name].phase == "failed" and not sites[name].node.is_sent_home
         ]
         if failed and not finished and self.outcome == "complete":
-            fix = f"see `atoll logs {run} {failed[0]}`. `atoll down {run}` still fetches the model"
+            logs = f"`atoll logs {run_name} {failed[0]}`"
+            fix = f"see {logs}. `atoll down {run_name}` still fetches the model"
             yield Fail("", f"the run is over, but the command hasn't succeeded at any site: {fix}")
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         if finished:  # all sites end with the same model, so one site's results are enough

@@ -10,6 +10,9 @@
 Each step is safe to repeat. Most errors aren't raised, but collected in `Teardown.problems`, or in
 `FoundRun.failed_places` for a *place* (machine or cluster) that doesn't answer. `cli/down.py`
 prints them.
+
+A run that the user has started *by hand*, with `atoll init` and `atoll syncer`, has no parts that
+Atoll could stop. Its syncer is only asked to end the run.
 """
 
 from __future__ import annotations
@@ -32,11 +35,9 @@ from atoll.common.protocol.passes import Role
 from atoll.common.store import StoreError
 from atoll.common.store.log.identity import delete_run
 from atoll.common.store.places import any_name_in, store_at
-from atoll.common.watcher import (
-    Poll,
-)
+from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import refuse_taken
+from atoll.launcher.config.new_folder import refuse_taken
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.earlier_model import (
     NOTE,
@@ -92,9 +93,13 @@ class ExportOptions:
     """Where and how to save the model: the options of `atoll export`."""
 
     out: Path | None = None
+    """The folder for the model. By default `NAME-model`, with a number if that is taken."""
     base: str = ""
+    """The model from which frozen tensors are copied: a folder, or a name on the Hub."""
     partial: bool = False
+    """Whether to leave out the frozen tensors."""
     fp32: bool = False
+    """Whether to save the exact float32 weights, instead of using the first site's dtype."""
 
 
 @dataclass
@@ -104,6 +109,7 @@ class Teardown:
     """
 
     run: FoundRun
+    """The run's folder, its parts, and the engine of each place (`run.places`)."""
     say: Callable[[str], None] = print
     """Shows a progress message to the user."""
     model: Path | None = None
@@ -128,11 +134,11 @@ class Teardown:
     def __post_init__(self) -> None:
         self._stopped: set[PartAt] = set()
         """The parts that have been stopped. Only their files are fetched and deleted."""
-        self._nodes: dict[PartAt, list[Node]] = {}
+        self._fetched_nodes: dict[PartAt, list[Node]] = {}
         """For each fetched part: its folder on each of its machines, and what was downloaded."""
-        self._site_lines: dict[str, SiteOutput] = {}
+        self._last_output: dict[str, SiteOutput] = {}
         """Each site's command and last lines of output, for the saved dashboard."""
-        self._past = Past()
+        self._history = Past()
         """The run's last status and its charts. They are read together with the model."""
 
     @property
@@ -143,8 +149,9 @@ class Teardown:
     def check_out(self, out: Path) -> None:
         """Raise SettingsError if the model can't be saved in the folder `out`."""
         run = self.run
-        has_model = run.syncer is not None or run.store or run.is_by_hand
-        if has_model and not (out / NOTE).exists():  # an earlier `down` may have saved it there
+        may_have_model = run.syncer is not None or run.store or run.is_by_hand
+        # A folder with a note is fine: an earlier `down` may have saved the model there.
+        if may_have_model and not (out / NOTE).exists():
             refuse_taken(out, "--out")
         if run.folder.root.resolve() in (out.resolve(), *out.resolve().parents):
             raise SettingsError(f"{run.folder.root} will be deleted: use another --out")
@@ -156,20 +163,17 @@ class Teardown:
         if run.is_by_hand:
             # This raises without the secret: a site's copy of the invite mustn't delete the run.
             run.folder.own_secret()
+        # Without the run's folder, the invite was read from the syncer, which may be an old one.
         is_invite_from_syncer = not run.folder.invite.exists()
         if invite is not None and is_invite_from_syncer and not discards:
             _refuse_replaced_syncer(invite.run_id)
         output = self._output_folder()
         try:
-            if invite is not None and invite.pass_.allows(Role.OPERATOR):
-                with self._collecting_problems():
-                    if run.is_by_hand:  # even with `discards`: we can't stop its processes
-                        end_manual_run(run, invite, self.say)
-                    elif not discards:
-                        end_launched_run(run, invite, self.say)
+            if invite is not None:
+                self._end_gracefully(invite, discards)
             if not discards and not self.problems:
                 self._fetch(output, options)
-            self._clear_left_off(None if discards else output)
+            self._clear_dropped_places(None if discards else output)
         except KeyboardInterrupt:
             self.say("stopping the sites, even if they are saving. Repeat this command to fetch")
             raise
@@ -179,6 +183,16 @@ class Teardown:
             self._delete(invite)
             if not run.failed_places:
                 output.close()
+
+    def _end_gracefully(self, invite: Invite, discards: bool) -> None:
+        """Ask the syncer to end the run, if the invite has the right to, and wait for that."""
+        if not invite.pass_.allows(Role.OPERATOR):
+            return
+        with self._collecting_problems():
+            if self.run.is_by_hand:  # even with `discards`: we can't stop its processes
+                end_manual_run(self.run, invite, self.say)
+            elif not discards:
+                end_launched_run(self.run, invite, self.say)
 
     def rescue(self, out: Path) -> None:
         """Stop the run, and fetch only its float32 weights into `out` (`rescue.py`). Raises
@@ -193,14 +207,14 @@ class Teardown:
         run_ids = self.run.folder.run_ids or [invite.run_id if invite else ""]
         return OutputFolder(self.run.name, run_ids[0], self.say)
 
-    def _clear_left_off(self, output: OutputFolder | None) -> None:
+    def _clear_dropped_places(self, output: OutputFolder | None) -> None:
         """Remove parts from places that the user has dropped from the run, if they answer again.
 
         Their files are first fetched into `output`, unless that is None.
         """
         survey = PlaceSurvey(self.run.places, self.run.folder)
-        survey.poll_once([*(part.on for part in survey.unremoved())])
-        survey.found |= self.run.found
+        survey.poll_once([part.on for part in survey.unremoved()])  # `on` is a part's place
+        survey.found |= self.run.found  # add the answers from the run's current places
         self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
         for part in survey.unremoved():
             if part.on not in survey.unreachable:
@@ -266,16 +280,16 @@ class Teardown:
         with self._collecting_problems():
             self._save_transient_logs(output)
             self._save_run_file(output)
-            self._site_lines = self._site_outputs()
-        self._stop_all()
+            self._last_output = self._site_outputs()
+        self._stop_all()  # only now, because some logs vanish when their part stops
         with self._collecting_problems():
             self._fetch_model(output, options)
         self._stop(self._syncer_parts())  # fetching the model may have restarted it
         with self._collecting_problems():
             self._fetch_files(output)
-        if self._past.status:
+        if self._history.status:
             with self._collecting_problems():
-                output.save("page.html", saved(self._past, self._site_lines, self.best))
+                output.save("page.html", saved(self._history, self._last_output, self.best))
         self.output = output.root if output.root.exists() else None
 
     def _save_transient_logs(self, output: OutputFolder) -> None:
@@ -305,6 +319,7 @@ class Teardown:
         return outputs
 
     def _fetch_model(self, output: OutputFolder, options: ExportOptions) -> None:
+        """Find the run's newest model and export it. Also read the run's last status and charts."""
         from atoll.launcher.model_search import found_model  # deferred: torch takes seconds
 
         run = self.run
@@ -317,7 +332,7 @@ class Teardown:
                 self._export(found.parameters, account_in(found.past.status), output, options)
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
-            self._past = found.past
+            self._history = found.past
             self.status = found.past.status
         if run.folder.places_file.exists() and not self.problems:
             # If a site can't be removed, the next `down` finds no syncer, and mustn't miss it.
@@ -335,8 +350,8 @@ class Teardown:
         if earlier is not None and options.out in (None, earlier):
             self.model = earlier
             return
-        free = (path for path in numbered_paths(f"{self.run.name}-model") if not path.exists())
-        out = options.out or next(free)
+        default_paths = numbered_paths(f"{self.run.name}-model")
+        out = options.out or next(path for path in default_paths if not path.exists())
         self.say(f"fetching the model into {out}")
         write_verified(out, parameters, options.base, options.partial)
         receipt = write_note(out, parameters, export_key, self.run.folder.run_ids, account)
@@ -350,10 +365,10 @@ class Teardown:
             part = PartAt(name, place)
             if part in self._stopped:
                 with naming_errors(name, place):
-                    self._nodes[part] = nodes_of(self.run.places[place], name)
+                    self._fetched_nodes[part] = nodes_of(self.run.places[place], name)
                     states[name] = self.run.state_now(name, place)
         self.cut_off = [name for name, state in states.items() if state.is_cut_off]
-        nodes = list(self._nodes.values())
+        nodes = list(self._fetched_nodes.values())
         best = best_checkpoint(states)
         if best is None:
             output.fetch(nodes)
@@ -384,17 +399,17 @@ class Teardown:
         end_relay(run.folder)
         # One part at a time, because places that share a home directory see the same folders. The
         # place from which the files were fetched comes first: only it knows what may be deleted.
-        sites = sorted(self._site_parts(), key=lambda part: part not in self._nodes)
+        sites = sorted(self._site_parts(), key=lambda part: part not in self._fetched_nodes)
         for part in (*sites, *self._syncer_parts()):
             if part in self._stopped:
                 with run.recording_errors(part.place):
                     engine = run.places[part.place]
-                    self.kept += remove_part(engine, part.name, self._nodes.get(part))
+                    self.kept += remove_part(engine, part.name, self._fetched_nodes.get(part))
         if invite is not None and invite.store and run.syncer_place not in run.failed_places:
             delete_run(invite.store, invite.run_id)
-            found = any_name_in(store_at(invite.store))
-            if found is not None:
-                self.kept.append(f"left what isn't Atoll's in {invite.store}, such as {found}")
+            other = any_name_in(store_at(invite.store))
+            if other is not None:
+                self.kept.append(f"left what isn't Atoll's in {invite.store}, such as {other}")
         if not run.failed_places and run.folder.invite.exists():
             others = run.folder.delete()
             if others:

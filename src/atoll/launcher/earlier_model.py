@@ -8,6 +8,9 @@
 The note moves with the model if the user renames its folder. The receipt reveals that the newest
 model has gone missing, so that a run never silently continues from an older one.
 
+`write_note` and `earlier_export` serve `atoll down`. `last_fetched` finds the model to continue
+from, and `read_note` and `open_tensors` read it.
+
 The new run keeps the weights (`model_upload.py`) and the earlier run's progress. The sites'
 optimizer states and the syncer's outer momentum are lost.
 """
@@ -48,6 +51,7 @@ class EarlierRun(msgspec.Struct, frozen=True):
     """The contents of the note: what a new run needs to know to continue from the model."""
 
     run: str
+    """The run's name."""
     fetched_at: float
     """The Unix time of the export. It also pairs the note with its receipt."""
     share_done: float
@@ -72,26 +76,30 @@ class _Origin(msgspec.Struct, frozen=True):
     """The fields that this module needs from an export's `atoll.json`."""
 
     versions: tuple[int, ...]
+    """The version of each fragment of the model."""
 
 
 class Receipt(msgspec.Struct, frozen=True):
     """The contents of the receipt: where and when a run's model was saved."""
 
     run: str
+    """The run's name."""
     fetched_at: float
+    """The same Unix time as in the model's note."""
     folder: str
+    """The folder in which the model was saved."""
     what: str = ""
-    """Identifies the export: the model's versions and the export's options, as text."""
+    """The *export key*: the model's versions and the export's options, as text."""
     digests: dict[str, str] = {}
     """The digest of each file right after the export was verified."""
 
 
 def write_note(
-    model: Path, parameters: Parameters, what: str, run_ids: Sequence[str], account: Account
+    model: Path, parameters: Parameters, export_key: str, run_ids: Sequence[str], account: Account
 ) -> str:
     """Write the note into the exported model's folder, and return the receipt's text.
 
-    `what` identifies the export (see `Receipt.what`).
+    `export_key` identifies the export, so that `earlier_export` can recognize it.
     """
     note = EarlierRun(
         run=parameters.run,
@@ -108,20 +116,20 @@ def write_note(
     write_whole(model / NOTE, msgspec.json.encode(note).decode())
     names = [str(path.relative_to(model)) for path in model.rglob("*") if path.is_file()]
     digests = {name: digest_of(model / name) for name in names}
-    receipt = Receipt(note.run, note.fetched_at, str(model), what, digests)
+    receipt = Receipt(note.run, note.fetched_at, str(model), export_key, digests)
     return msgspec.json.encode(receipt).decode()
 
 
-def earlier_export(path: Path, what: str) -> Path | None:
+def earlier_export(receipt_file: Path, export_key: str) -> Path | None:
     """The folder of an identical export, so that a repeated `atoll down` can skip the download.
 
-    `path` is the receipt. Returns None if it is missing, if it describes another export than
-    `what`, or if a file of that export has changed.
+    Returns None if the receipt is missing, if it has another export key, or if a file of that
+    export has changed.
     """
     with suppress(SettingsError, OSError):
-        receipt = _read(path, Receipt)
+        receipt = _read(receipt_file, Receipt)
         model, digests = Path(receipt.folder), receipt.digests
-        if receipt.what != what:
+        if receipt.what != export_key:
             return None
         if all(digest_of(model / name) == digests[name] for name in digests):
             return model
@@ -141,6 +149,7 @@ def open_tensors(model: Path, note: EarlierRun, stack: ExitStack) -> dict[str, A
     """
     from safetensors import SafetensorError, safe_open
 
+    # The key is a tensor's folder and saved name. The note maps the run's names to these.
     saved: dict[tuple[Path, str], Any] = {}
     for path in model.rglob("*.safetensors"):
         try:
@@ -175,44 +184,45 @@ def fetched_parameters(model: Path) -> Iterator[Parameters]:
         yield replace(found, training_in_model=note.training_in_model)
 
 
-def record_new_start(run: str) -> None:
+def record_new_start(run_name: str) -> None:
     """Record that the run starts from scratch, so that its fetched models are no longer continued.
 
     A run that crashes at once leaves nothing else behind. Without this record, `--continue` after
     fixing a typo would silently train the previous experiment's model.
     """
-    for path in _receipts_of(run):
+    for path in _receipts_of(run_name):
         path.with_name(STARTED_ANEW).touch()
 
 
-def last_fetched(run: str) -> Path | None:
+def last_fetched(run_name: str) -> Path | None:
     """The folder of this run's most recently fetched model; None if there is none.
 
     Users rename and move models, and delete output folders, so both notes and receipts are
     searched. Raises SettingsError if the newest model is missing, or if the run has since been
     started from scratch.
     """
-    receipts = _receipts_of(run)
+    receipts = _receipts_of(run_name)
     folders = [*Path().glob("*/"), *(Path(receipt.folder) for receipt in receipts.values())]
     # Unlike Path.exists, os.path.exists doesn't raise for a folder that we may not read.
     notes = {folder: read_note(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
-    models = {note.fetched_at: folder for folder, note in notes.items() if note.run == run}
-    newest_at = max(models, default=0.0)
+    by_time = {note.fetched_at: folder for folder, note in notes.items() if note.run == run_name}
+    newest_at = max(by_time, default=0.0)
     for path, receipt in receipts.items():
         if receipt.fetched_at > newest_at:
             raise SettingsError(
-                f"the model of run {run!r} is no longer in {receipt.folder}: move it back or link "
-                f"to it, or remove --continue. To go on from an older model, delete {path}"
+                f"the model of run {run_name!r} is no longer in {receipt.folder}: move it back or "
+                "link to it, or remove --continue. To go on from an older model, "
+                f"delete {path}"
             )
     for path, receipt in receipts.items():
         flag_file = path.with_name(STARTED_ANEW)
         if receipt.fetched_at == newest_at and flag_file.exists():
             raise SettingsError(
-                f"run {run!r} was started anew, and has left no model: remove --continue to start "
-                f"it again. To go on from the earlier {models[newest_at]} instead, "
+                f"run {run_name!r} was started anew, and has left no model: remove --continue to "
+                f"start it again. To go on from the earlier {by_time[newest_at]} instead, "
                 f"delete {flag_file}"
             )
-    return models.get(newest_at)
+    return by_time.get(newest_at)
 
 
 def fetched_from(run_ids: Collection[str]) -> Path | None:
@@ -222,10 +232,10 @@ def fetched_from(run_ids: Collection[str]) -> Path | None:
     return max(models, key=lambda model: notes[model].fetched_at, default=None)
 
 
-def _receipts_of(run: str) -> dict[Path, Receipt]:
+def _receipts_of(run_name: str) -> dict[Path, Receipt]:
     """The run's receipts in all output folders in the working folder, by their paths."""
     receipts = {path: _read(path, Receipt) for path in Path().glob(f"*/{RECEIPT}")}
-    return {path: receipt for path, receipt in receipts.items() if receipt.run == run}
+    return {path: receipt for path, receipt in receipts.items() if receipt.run == run_name}
 
 
 def _read(path: Path, kind: type[T]) -> T:

@@ -23,8 +23,9 @@ from atoll.common.protocol.addresses import Address, is_loopback, parse_address
 from atoll.common.protocol.invite import Invite, invite_in, read_invite, text_of, write_invite
 from atoll.common.protocol.passes import Role
 from atoll.common.protocol.private import write_private
+from atoll.launcher.config.ports import LOOPBACK
 from atoll.launcher.config.run_file import read_run_file, to_plain
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.engines import Engine
 from atoll.launcher.node.part import Part, SshTunnel

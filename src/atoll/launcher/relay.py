@@ -27,7 +27,8 @@ from atoll.common.store.disk import write_whole
 from atoll.common.watcher import RefusedHereError, Watcher
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port, invite_at
+from atoll.launcher.config.ports import LOOPBACK, free_port
+from atoll.launcher.config.run_folder import RunFolder, invite_at
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.part import Part
 from atoll.launcher.node.tunnel import Forward

@@ -27,15 +27,10 @@ from atoll.common.store.places import checked_place, is_bucket
 from atoll.common.watcher import has_syncer
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.deleting import delete_file
+from atoll.launcher.config.new_folder import refuse_taken
+from atoll.launcher.config.ports import LOOPBACK, free_port
 from atoll.launcher.config.run_file import read_run_file
-from atoll.launcher.config.run_folder import (
-    LOOPBACK,
-    RUNS,
-    RunFolder,
-    free_port,
-    invite_at,
-    refuse_taken,
-)
+from atoll.launcher.config.run_folder import RUNS, RunFolder, invite_at
 from atoll.launcher.config.sites import SYNCER, SitesFile, SiteTable
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import USE_BUCKET

@@ -13,8 +13,9 @@ from atoll.cli import main
 from atoll.common.store.log.reader import blobs_of
 from atoll.common.store.log.writer import begin_run
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.ports import LOOPBACK, free_port
 from atoll.launcher.config.run_file import parse, read_run_file, to_plain
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.syncer.settings import SyncerSettings
 from cli.served import begun
 from full_disk import no_room

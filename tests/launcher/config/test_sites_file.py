@@ -13,8 +13,9 @@ import pytest
 
 from atoll.cli.up import _job_table, _run_file_text
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.plan_file import read_setup
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import read_setup, sites_in
+from atoll.launcher.config.sites import sites_in
 from atoll.launcher.engines import label_of
 from atoll.launcher.working_folder import pack_working_folder
 from atoll.simulator.prediction import predict

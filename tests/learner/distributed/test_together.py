@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import warm
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from learner.test_end_to_end import SETTINGS, World
 
 LIMIT_S = 240.0

@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 import warm
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from atoll.learner.unedited import boot
 from cli.served import command
 from common.links.http_proxy import http_proxy

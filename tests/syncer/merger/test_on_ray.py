@@ -13,7 +13,7 @@ import pytest
 
 import warm
 from atoll.common.store.folder import FolderBlobs
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from atoll.syncer import SyncerError
 from atoll.syncer.merger.on_ray import _Actor
 from atoll.syncer.merger.orders import MergerSetup

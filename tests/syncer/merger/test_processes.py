@@ -25,7 +25,7 @@ from atoll.common.protocol.tls import make_certificate, server_context, write_cr
 from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.common.watcher import fetch_status
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from atoll.launcher.model.parameters import from_syncer
 from atoll.syncer.merger import MergerLost, pool
 from atoll.syncer.merger.pool import MergerPool, PoolOptions

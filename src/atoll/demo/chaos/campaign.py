@@ -30,7 +30,9 @@ from atoll.demo.chaos.network import Links
 from atoll.demo.chaos.orders import obeying
 from atoll.demo.file import DemoFile
 from atoll.demo.session import Session
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port, refuse_taken
+from atoll.launcher.config.new_folder import refuse_taken
+from atoll.launcher.config.ports import LOOPBACK, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import Part
 from atoll.launcher.progress import Progress

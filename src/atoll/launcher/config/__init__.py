@@ -1,6 +1,6 @@
 """A run's settings and files on the user's machine.
 
-The *run file* is the TOML file with a run's settings: `run_file.py` and `sites.py` read it, and
-`template.py` writes a new one. The *run folder* (`run_folder.py`) holds the run's keys, logs and
-state.
+The *run file* is the TOML file with a run's settings: `run_file.py`, `sites.py` and `plan_file.py`
+read it, and `template.py` writes a new one. The *run folder* (`run_folder.py`) holds the run's
+keys, logs and state. `ports.py` and `new_folder.py` help to create a run.
 """

@@ -16,21 +16,25 @@
 A *part* is the syncer or a site, as started by the launcher. `atoll up` puts the run folder in
 `.atoll/runs/NAME`, where no trainer writes.
 
-This module also has the helpers that commands use to find a run, pick a free port, and write a
-folder atomically.
+A run's folder goes through these calls:
+
+    admit              creates the keys and the invite, which has the run's ID
+    begin              records the settings in run.toml
+    resume             on each later start, checks the run file against that record
+    reset_for_new_id   if the log is lost, prepares for another `admit`
+    delete             removes the files that Atoll wrote
+
+The functions after the class find a run's folder, invite or log from a command's argument.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
-import secrets
-import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -52,7 +56,7 @@ from atoll.common.protocol.invite import (
 from atoll.common.protocol.passes import ANYBODY, Role, Secret, new_secret, presented
 from atoll.common.protocol.private import replace_private, write_private
 from atoll.common.protocol.tls import make_certificate, server_context, write_credentials
-from atoll.common.store.disk import Disk, write_whole
+from atoll.common.store.disk import write_whole
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log.identity import check_run, reserve
 from atoll.common.store.log.reader import blobs_of, check_first_entry, has_begun
@@ -77,8 +81,8 @@ RUN_MAY_CHANGE = ("data", "shares", "max_held_s", "patience_s")
 """The keys of [run] that may change when a run is resumed."""
 CHECKED_ON_RESUME = tuple(key for key in SYNCER_KEYS if key not in ("job", "service"))
 """The tables and top-level keys in which a resumed run may only have the changes above."""
-LOOPBACK = "127.0.0.1"
 RUNS = Path(".atoll", "runs")
+"""Where `atoll up` puts run folders, relative to the working folder."""
 
 
 class FolderBusyError(ValueError):
@@ -90,6 +94,8 @@ class RunFolder:
     """The paths in a run folder. `admit` and `begin` create a run, and `resume` continues it."""
 
     root: Path
+
+    # ------------------------------------------------------------ paths of settings and keys
 
     @property
     def run_file(self) -> Path:
@@ -125,6 +131,8 @@ class RunFolder:
     def tunnel_key(self) -> Path:
         """The SSH key with which sites reach the syncer."""
         return self.root / "keys" / "tunnel"
+
+    # ------------------------------------------------------------ paths of the launcher's records
 
     @property
     def places_file(self) -> Path:
@@ -183,86 +191,12 @@ class RunFolder:
         """A file that exists once `atoll down` has fetched the model, so the syncer may be gone."""
         return self.root / "up" / "was-fetched"
 
-    @property
-    def run_id(self) -> str:
-        """The ID of the run in this folder; empty if there is none."""
-        return read_invite(self.invite).run_id if self.invite.exists() else ""
-
-    @property
-    def earlier_ids(self) -> list[str]:
-        """The run's previous IDs, oldest first.
-
-        A run gets a new ID whenever its log is lost, so that the old syncer can't take part in it.
-        """
-        path = self.root / "up" / "earlier-ids"
-        return path.read_text(encoding="utf-8").split() if path.exists() else []
-
-    @property
-    def run_ids(self) -> list[str]:
-        """All IDs that the run has had, the oldest first."""
-        return [*self.earlier_ids, *filter(None, [self.run_id])]
-
-    def reset_for_new_id(self) -> None:
-        """Delete the run's keys and settings, so that `admit` can give the run a new ID.
-
-        The ID is first added to `earlier_ids`. If the current ID is found there, this call was
-        interrupted and has to be repeated.
-        """
-        write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
-        delete_own(self.root, TIED_TO_RUN_ID)
-        delete_file(self.invite)
+    # ------------------------------------------------------------ paths of state, tapes and logs
 
     @property
     def state(self) -> Path:
         """The folder for the run's log, unless the log is stored elsewhere. See `place`."""
         return self.root / "state"
-
-    @property
-    def place(self) -> str:
-        """Where the run's log is: the folder `state`, or a bucket or shared folder."""
-        store = read_invite(self.invite).store if self.invite.exists() else ""
-        return store.rpartition("/")[0] or str(self.state)
-
-    @property
-    def is_shared(self) -> bool:
-        """Whether the log is in a bucket or shared folder, and learners reach the syncer there."""
-        return self.invite.exists() and bool(read_invite(self.invite).store)
-
-    def own_secret(self) -> Secret:
-        """Read the run's secret, which grants full access. Raises SettingsError if it is missing or
-        doesn't match the invite.
-        """
-        if not self.secret.exists():
-            raise SettingsError(
-                f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
-                "own folder, the one that `atoll init` created"
-            )
-        secret, invite = read_secret(self.secret), read_invite(self.invite)
-        if presented(invite.pass_.authorization, secret) is None:
-            raise SettingsError(
-                f"{self.secret} doesn't match {self.invite}: one of them is damaged, or from "
-                "another run. Restore it from a copy of the run's folder"
-            )
-        return secret
-
-    def blobs(self) -> Blobs:
-        """The store that holds the run's log. Raises OtherRun if another run has replaced it."""
-        invite = read_invite(self.invite)
-        blobs = blobs_of(self.place, invite.run)
-        check_run(blobs, invite.run_id)
-        check_first_entry(blobs)
-        return blobs
-
-    def check_version(self) -> None:
-        """Raise if the run was begun by a version of Atoll whose runs this version doesn't read.
-
-        A bucket or shared folder may be down, so its log is only checked when it is read.
-        """
-        if not self.invite.exists():
-            return
-        invite = invite_at(self.invite)
-        if not invite.store:
-            check_first_entry(blobs_of(self.state, invite.run))
 
     @property
     def tapes(self) -> Path:
@@ -298,6 +232,87 @@ class RunFolder:
         """The log file for a process's output."""
         return self.root / "logs" / f"{name}.log"
 
+    # ------------------------------------------------------------ the run's identity
+
+    def own_secret(self) -> Secret:
+        """Read the run's secret, which grants full access. Raises SettingsError if it is missing or
+        doesn't match the invite.
+        """
+        if not self.secret.exists():
+            raise SettingsError(
+                f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
+                "own folder, the one that `atoll init` created"
+            )
+        secret, invite = read_secret(self.secret), read_invite(self.invite)
+        if presented(invite.pass_.authorization, secret) is None:
+            raise SettingsError(
+                f"{self.secret} doesn't match {self.invite}: one of them is damaged, or from "
+                "another run. Restore it from a copy of the run's folder"
+            )
+        return secret
+
+    @property
+    def run_id(self) -> str:
+        """The ID of the run in this folder; empty if there is none."""
+        return read_invite(self.invite).run_id if self.invite.exists() else ""
+
+    @property
+    def earlier_ids(self) -> list[str]:
+        """The run's previous IDs, oldest first.
+
+        A run gets a new ID whenever its log is lost, so that the old syncer can't take part in it.
+        """
+        path = self.root / "up" / "earlier-ids"
+        return path.read_text(encoding="utf-8").split() if path.exists() else []
+
+    @property
+    def run_ids(self) -> list[str]:
+        """All IDs that the run has had, the oldest first."""
+        return [*self.earlier_ids, *filter(None, [self.run_id])]
+
+    def reset_for_new_id(self) -> None:
+        """Delete the run's keys and settings, so that `admit` can give the run a new ID.
+
+        The ID is first added to `earlier_ids`. If the current ID is found there, this call was
+        interrupted and has to be repeated.
+        """
+        write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
+        delete_own(self.root, TIED_TO_RUN_ID)
+        delete_file(self.invite)
+
+    # ------------------------------------------------------------ the run's log
+
+    @property
+    def place(self) -> str:
+        """Where the run's log is: the folder `state`, or a bucket or shared folder."""
+        store = read_invite(self.invite).store if self.invite.exists() else ""
+        # The invite's store is PLACE/RUN_NAME, such as s3://bucket/reef.
+        return store.rpartition("/")[0] or str(self.state)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the log is in a bucket or shared folder, and learners reach the syncer there."""
+        return self.invite.exists() and bool(read_invite(self.invite).store)
+
+    def blobs(self) -> Blobs:
+        """The store that holds the run's log. Raises OtherRun if another run has replaced it."""
+        invite = read_invite(self.invite)
+        blobs = blobs_of(self.place, invite.run)
+        check_run(blobs, invite.run_id)
+        check_first_entry(blobs)
+        return blobs
+
+    def check_version(self) -> None:
+        """Raise if the run was begun by a version of Atoll whose runs this version doesn't read.
+
+        A bucket or shared folder may be down, so its log is only checked when it is read.
+        """
+        if not self.invite.exists():
+            return
+        invite = invite_at(self.invite)
+        if not invite.store:
+            check_first_entry(blobs_of(self.state, invite.run))
+
     @property
     def is_new(self) -> bool:
         """Whether no syncer has started this run yet.
@@ -306,7 +321,10 @@ class RunFolder:
         new, because a syncer would then silently start the run from scratch.
         """
         has_tapes = self.tapes.is_dir() and any(self.tapes.iterdir())
-        return self.tapes.is_dir() and not has_tapes and not has_begun(self.blobs())
+        is_set_up = self.tapes.is_dir()  # `begin` creates that folder
+        return is_set_up and not has_tapes and not has_begun(self.blobs())
+
+    # ------------------------------------------------------------ from creation to deletion
 
     def admit(
         self, run: str, addresses: Sequence[Address], has_tls: bool, store: str = ""
@@ -356,7 +374,8 @@ class RunFolder:
         self.check_version()
         saved = read_run_file(self.resolved)
         old_run, old_service = saved.run, saved.service
-        # `atoll up` sets these two values, so the run file doesn't have them.
+        # These two describe the earlier run whose model this one continues. `atoll up` sets them,
+        # so the run file doesn't have them.
         asked = asked.with_table(
             "run", done_before=old_run.done_before, training_before=old_run.training_before
         )
@@ -377,7 +396,8 @@ class RunFolder:
             )
         if is_longer:
             delete_file(self.report)  # the run continues, so the report is outdated
-            if old_run.budget and old_run.share_skipped:
+            continues_unfinished_run = old_run.share_skipped != 0
+            if old_run.budget and continues_unfinished_run:
                 # `done_before` is the fraction of the budget that an earlier run has trained. The
                 # 400 steps that were 0.4 of 1,000 are 0.2 of 2,000.
                 done_before = old_run.done_before * old_run.budget / asked.run.budget
@@ -387,7 +407,7 @@ class RunFolder:
         return asked
 
     def syncer_options(self, new: bool) -> SyncerOptions:
-        """The options for starting this run's syncer."""
+        """The options for starting this run's syncer. `new` says whether it begins the run."""
         from atoll.syncer.service import SyncerOptions  # deferred: only a syncer needs it
 
         has_tls = self.certificate.exists()
@@ -483,8 +503,9 @@ def file_of_run(run: str, directory: Path | None) -> Path | None:
     such file.
     """
     folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
-    kept = [folder.run_file for folder in folders if folder.invite.exists()]
-    return next((path for path in (Path(run), Path(f"{run}.toml"), *kept) if path.is_file()), None)
+    in_folders = [folder.run_file for folder in folders if folder.invite.exists()]
+    candidates = (Path(run), Path(f"{run}.toml"), *in_folders)
+    return next((path for path in candidates if path.is_file()), None)
 
 
 def folders_here() -> list[RunFolder]:
@@ -505,81 +526,6 @@ def invite_at(path: Path) -> Invite:
         return invite
     except (AccessError, LinkError) as error:
         raise SettingsError(str(error)) from error
-
-
-def free_port(wanted: int = 0) -> int:
-    """Return a free port on this machine: `wanted` if it is free, or else a random port.
-
-    Some seconds pass before the caller listens on the port. To keep a random port free until then,
-    it is below 32768, where the system doesn't pick ports for outgoing connections, and it is
-    reserved against other calls of this function for a minute.
-    """
-    if wanted:
-        with suppress(OSError), socket.create_server((LOOPBACK, wanted)):
-            return wanted
-    for _ in range(100):
-        port = 20_000 + secrets.randbelow(12_000)
-        with suppress(OSError):
-            _reserve(port)
-            return port
-    raise SettingsError("can't find a free port: set port in [service]")
-
-
-def _reserve(port: int) -> None:
-    """Reserve a port by leaving a closed connection on it, which lingers for a minute (TIME_WAIT).
-
-    Raises OSError if the port is already reserved or in use. Servers can still listen on a reserved
-    port, because they set SO_REUSEADDR.
-    """
-    with socket.socket() as listener:
-        listener.bind((LOOPBACK, port))
-        # Set this after `bind`, which would otherwise ignore a reservation. It is needed because
-        # Linux only lets a server reuse the port if both sockets have the option.
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.listen()
-        with socket.create_connection((LOOPBACK, port)):
-            listener.accept()[0].close()  # the end that closes first is remembered
-
-
-# ---------------------------------------------------------------- writing a folder atomically
-
-
-def refuse_taken(path: Path, option: str) -> None:
-    """Raise SettingsError if the path is in use. The message tells the user to change `option`."""
-    if path.is_dir() and not any(path.iterdir()):
-        return
-    if path.exists() or path.is_symlink():
-        raise SettingsError(f"{path} already exists: use another folder with {option}")
-
-
-@contextmanager
-def whole_folder(path: Path, option: str) -> Iterator[Path]:
-    """Create the folder `path` atomically.
-
-    Yields a temporary folder, which is synced to disk and renamed to `path` if the block ends
-    without an error. `option` is the command-line option that error messages tell the user to
-    change.
-    """
-    refuse_taken(path, option)
-    disk = Disk()
-    target = Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        drafts = TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent)
-    except OSError as error:
-        raise SettingsError(f"can't write next to {path}: {error.strerror}") from error
-    with drafts:
-        temporary = Path(drafts.name, target.name)
-        temporary.mkdir()
-        yield temporary
-        for written in (*temporary.rglob("*"), temporary):
-            if written.is_dir():
-                disk.fsync_dir(written)
-            else:
-                disk.fsync_file(written)
-        refuse_taken(path, option)
-        temporary.rename(target)
-    disk.fsync_dir(target.parent)
 
 
 def watcher_at(run: Path) -> Watcher:

@@ -1,11 +1,12 @@
 """Reads the tables of a run file that say where to run: [launch], [syncer] and [[site]].
 
-`atoll up` starts what these tables describe (`read_sites`), and `atoll plan` predicts the run's
-time and cost (`read_setup`). Each command ignores the keys that only the other needs. The tables
-are split off before the syncer gets the run's settings, so learners never see them.
+`atoll up` starts what these tables describe. They are split off before the syncer gets the run's
+settings, so learners never see them.
 
-`plain` is a file's content as `tomllib` returns it. The classes in `prediction_input` define the
-keys that `atoll plan` reads.
+The same file may have keys for `atoll plan` (`plan_file.py`), such as a site's speed. These are the
+fields of the classes in `prediction_input`, and are ignored here.
+
+`plain` is a file's content as `tomllib` returns it.
 
 The docstrings of the tables' fields are also the text of docs/settings.md.
 """
@@ -32,7 +33,9 @@ SYNCER = "syncer"
 HERE = "here"
 """The value of `on` that means the user's own machine."""
 TABLES = ("launch", SYNCER, "site")
+"""The tables that this module reads. `SYNCER_TABLES` are those with the run's settings."""
 is_site_name = re.compile(r"(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*").fullmatch
+"""Returns a match for up to 40 letters and digits, with single `-` or `_` between them."""
 _GPUS = re.compile(r"([\w.-]+:)?[0-9]+")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -157,12 +160,13 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
 
     `name` is the run's name, unless the file sets one.
     """
-    left_out = {*TABLES, *_keys(prediction_input.Setup)}
+    plan_keys = field_names(prediction_input.Setup)
+    left_out = {*TABLES, *plan_keys}
     settings = {key: value for key, value in plain.items() if key not in left_out}
-    tables = plain.get("site", [])
-    if not isinstance(tables, list):
+    site_tables = plain.get("site", [])
+    if not isinstance(site_tables, list):
         raise SettingsError("[site]: write [[site]], once for each site")
-    _check_are_tables(plain, tables)
+    _check_are_tables(plain, site_tables)
     settings["run"] = {"run": name, **settings.get("run", {})}
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
     syncer = _site_table(plain.get(SYNCER, {}), prediction_input.SyncerPlace, SYNCER, launch)
@@ -170,9 +174,9 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
         if key in plain.get(SYNCER, {}):
             raise SettingsError(f"[syncer] {key} is only for sites: remove it")
 
-    if not tables:
+    if not site_tables:
         raise SettingsError('there are no sites: add a [[site]] with name = "a" and on = "here"')
-    sites = [site for table in tables for site in _sites_from(table, launch)]
+    sites = [site for table in site_tables for site in _sites_from(table, launch)]
     names = [SYNCER, *(site.name for site in sites)]
     for taken in names:
         if names.count(taken) > 1:
@@ -218,45 +222,6 @@ def read_settings(path: Path, name: str) -> SyncerSettings:
     return read_sites(path, name).run_file() if "site" in read_toml(path) else read_run_file(path)
 
 
-def read_setup(path: Path) -> prediction_input.Setup:
-    """Read a file for `atoll plan`: `params`, the [[site]] tables, [syncer], and a budget."""
-    return read_with(path, lambda plain: prediction_input.setup_from(_for_prediction(plain)))
-
-
-def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a run file's tables to the input of `prediction_input.setup_from`.
-
-    This drops the keys that only `atoll up` reads. A file in which no site has `on` was written for
-    `atoll plan` alone, and is returned unchanged.
-    """
-    tables = plain.get("site")
-    if not isinstance(tables, list):
-        return dict(plain)
-    if not any(isinstance(table, dict) and "on" in table for table in tables):
-        return dict(plain)
-    file = sites_in(plain, "plan")  # raises for keys that neither command knows
-
-    def only(table: Mapping[str, Any], kind: type) -> dict[str, Any]:
-        return {key: value for key, value in table.items() if key in _keys(kind)}
-
-    sites = [
-        only(table, prediction_input.PredictedSite) | {"name": name}
-        for table in tables
-        for name in names_of(table["name"], table.get("count", 1))
-    ]
-    if "params" not in plain or not all("step_s" in site for site in sites):
-        raise SettingsError(
-            "`atoll plan` needs the model's size and the sites' speed: add params = 1e9 at the "
-            "top, and step_s = 2 and up_mbit_s = 100 to each [[site]], with your own values"
-        )
-    length = {}
-    if "tokens" not in plain and "steps" not in plain:  # use the budget in [run] instead
-        run = file.settings["run"]
-        length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
-    syncer = only(plain.get(SYNCER, {}), prediction_input.SyncerPlace)
-    return {**length, **only(plain, prediction_input.Setup), SYNCER: syncer, "site": sites}
-
-
 def names_of(name: str, count: int) -> list[str]:
     """The names of `count` identical sites: `name`, `name-2`, `name-3` and so on.
 
@@ -266,24 +231,26 @@ def names_of(name: str, count: int) -> list[str]:
 
 
 def _site_table(
-    table: Mapping[str, Any], predicted: type, where: str, launch: LaunchTable
+    table: Mapping[str, Any], plan_class: type, where: str, launch: LaunchTable
 ) -> SiteTable:
     """Parse a [[site]] or [syncer] table, and fill in the values from [launch].
 
-    Keys that only the class `predicted` has are for `atoll plan`, and are ignored. `where` names
+    Keys that only the class `plan_class` has are for `atoll plan`, and are ignored. `where` names
     the table in error messages.
     """
-    ignored = _keys(predicted) - _keys(SiteTable)
+    ignored = field_names(plan_class) - field_names(SiteTable)
     common = {"command": launch.command, "setup": launch.setup, "image": launch.image}
     own = {key: value for key, value in table.items() if key not in ignored}
-    found = from_table(SiteTable, common | own, where)
-    for variable in (*launch.env, *found.env, *launch.secrets):
+    site = from_table(SiteTable, common | own, where)
+    for variable in (*launch.env, *site.env, *launch.secrets):
         if not _VARIABLE.fullmatch(variable):  # don't repeat it: it may include a secret's value
             raise SettingsError("secrets and env need names of variables, such as HF_TOKEN")
-    is_spot = found.spot or table.get("interruptions_per_hour") or found.options.get("use_spot")
-    command = f"{found.command} {found.args}".strip() if found.command else ""
-    return replace(found, command=command, args="", env=launch.env | found.env, spot=bool(is_spot))
+    # `interruptions_per_hour` is a key of `atoll plan`, and `use_spot` is SkyPilot's option.
+    is_spot = site.spot or table.get("interruptions_per_hour") or site.options.get("use_spot")
+    command = f"{site.command} {site.args}".strip() if site.command else ""
+    return replace(site, command=command, args="", env=launch.env | site.env, spot=bool(is_spot))
 
 
-def _keys(kind: type) -> set[str]:
+def field_names(kind: type) -> set[str]:
+    """The keys that a table may have, given its dataclass."""
     return {key.name for key in fields(kind)}

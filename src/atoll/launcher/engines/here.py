@@ -33,7 +33,8 @@ from atoll.common.protocol.private import replace_private
 from atoll.common.protocol.site import CLAIMS
 from atoll.deleting import IN_PART, delete_file, delete_own
 from atoll.launcher import scripts
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder
+from atoll.launcher.config.ports import LOOPBACK
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover

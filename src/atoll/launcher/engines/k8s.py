@@ -22,7 +22,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from atoll.common.protocol.addresses import Address
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.launcher.config.ports import LOOPBACK, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import USE_BUCKET, Engine, label_of
 from atoll.launcher.engines.answers import Leftover

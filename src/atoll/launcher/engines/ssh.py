@@ -21,7 +21,8 @@ from shlex import join
 from tempfile import NamedTemporaryFile
 
 from atoll.common.protocol.addresses import Address, is_loopback
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.launcher.config.ports import LOOPBACK, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover, folders_in, host_keys_in, server_in

@@ -32,7 +32,7 @@ from torch import Tensor
 
 from atoll.common.protocol.model_files import BASE, ModelFiles
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import whole_folder
+from atoll.launcher.config.new_folder import whole_folder
 from atoll.launcher.model.base_model import frozen_tensors
 from atoll.launcher.model.export_readme import how_to_load, readme_text
 from atoll.launcher.model.parameters import LazyTensors, MovedOnError, Parameters, parameters_at

@@ -36,7 +36,8 @@ from atoll.common.store.log import OtherRun
 from atoll.common.watcher import Poll, RefusedHereError, Watcher, tell_given_up
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import FINISHING
-from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.launcher.config.ports import LOOPBACK, free_port
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.endings import ExitReason
 from atoll.launcher.node.part import CAN_MOVE, COPY_NOTES, PART, Part

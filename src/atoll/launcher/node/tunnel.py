@@ -36,7 +36,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from atoll.common.links.proxy import proxy_for
 from atoll.common.protocol.private import replace_private
 from atoll.launcher import scripts
-from atoll.launcher.config.run_folder import LOOPBACK
+from atoll.launcher.config.ports import LOOPBACK
 from atoll.launcher.node.part import SshTunnel
 from atoll.threads import exit_on_crash, new_thread
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from atoll.common.observe.dashboard import SiteOutput, saved
-from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.ports import free_port
 from common.observe.dashboard.made_up import history_of
 from syncer.client import Client, Merger, begun, settings_of, until
 from syncer.processes import running, syncer
