@@ -27,7 +27,7 @@ from atoll.core.messages import LearnerReport
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.syncer.core import SyncerCore
 from atoll.syncer import Refusal, allowance, notes
-from atoll.syncer.api.handlers import LARGE_BODIES
+from atoll.syncer.api.model_handlers import LARGE_BODIES
 from atoll.syncer.notes import LONGEST_LINE, MAX_LINES
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.uploads import Uploads

@@ -24,6 +24,7 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import PROTOCOL, PROTOCOL_HEADER
 from atoll.common.protocol.invite import invite_to
 from atoll.syncer.api import accept
+from atoll.syncer.api.http_limits import RequestLog
 from syncer.client import (
     ROOT,
     RUN,
@@ -233,7 +234,7 @@ def test_many_bad_requests_cause_few_log_lines(
 def test_client_that_disconnects_early_causes_no_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    said = accept.RequestLog(accept.log)
+    said = RequestLog(accept.log)
     with caplog.at_level("INFO"):
         said.error("Error handling request", exc_info=ConnectionResetError())
         said.error("Error handling request", exc_info=KeyError())

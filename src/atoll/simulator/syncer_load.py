@@ -46,10 +46,24 @@ FULL_COPIES = 3
 
 @dataclass(frozen=True, slots=True)
 class SyncerLoad(RoundTraffic):
-    """What the syncer's machine has to do in each round, and the resources that this takes."""
+    """What the syncer's machine has to do in each round, and the resources that this takes.
+
+    From `RoundTraffic` come `P` (the fragments), `H` (the steps per round, `first_H` at the start),
+    `round_s`, the codecs `uplink` and `downlink`, and one site's `up_bytes_s` and `down_bytes_s`.
+    `setup.params` is the number of parameters. The three times of merging are:
+
+        cpu_s["merge"]   CPU time for the merges of a round, summed over the cores
+        merge_s          elapsed time for the merge of one fragment
+        merging_s        elapsed time for all of the syncer's work in a round, including transfers
+    """
 
     tau: int = 2
     """The steps from the syncer's request for a fragment until sites install its new version."""
+
+    @property
+    def _increment_bytes(self) -> int:
+        """The size of one round's increments, of all fragments together."""
+        return encoded_bytes(self.downlink, self.setup.params)
 
     @property
     def rule(self) -> Rule:
@@ -75,7 +89,7 @@ class SyncerLoad(RoundTraffic):
         num_sites = len(self.setup.sites)
         if self.setup.bucket is None:
             return num_sites * self.down_bytes_s, num_sites * self.up_bytes_s
-        stored_bytes_s = self._stored_bytes / self.round_s
+        stored_bytes_s = self._stored_bytes_per_round / self.round_s
         return stored_bytes_s, num_sites * self.up_bytes_s + stored_bytes_s
 
     @property
@@ -83,8 +97,9 @@ class SyncerLoad(RoundTraffic):
         """Whether the syncer's link is the bottleneck: its utilization is above every site's."""
         sent, received = self.syncer_bytes_s
         syncer = self.setup.syncer
-        fullness = max(link_s(sent, syncer.up_mbit_s), link_s(received, syncer.down_mbit_s))
-        return fullness > max(map(self.fullness, self.setup.sites))
+        # Given bytes per second, `link_s` returns the share of the link that they use.
+        utilization = max(link_s(sent, syncer.up_mbit_s), link_s(received, syncer.down_mbit_s))
+        return utilization > max(map(self.fullness, self.setup.sites))
 
     def join_s(self, site: PredictedSite) -> float:
         """How long a learner that joins late needs to download the model in fp32.
@@ -100,7 +115,7 @@ class SyncerLoad(RoundTraffic):
             serving_s = self.join_cpu_s(num_increments) / self._transfer_cores
             serving_s = max(serving_s, link_s(num_bytes, self.setup.syncer.up_mbit_s))
         else:
-            num_bytes += num_increments * encoded_bytes(self.downlink, params)
+            num_bytes += num_increments * self._increment_bytes
         return max(serving_s, link_s(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
 
     # ------------------------------------------------------------ CPU time
@@ -119,26 +134,32 @@ class SyncerLoad(RoundTraffic):
 
     @property
     def cpu_s(self) -> dict[str, float]:
-        """The CPU time of one round on the syncer's machine, by activity."""
+        """The CPU time of one round on the syncer's machine, by activity.
+
+        "decide" is the main process's work, which authorizes each transfer. `DECIDE_S`, `RECEIVE_S`
+        and `SERVE_S` are seconds per byte. The other costs are seconds per parameter.
+        """
         params = self.setup.params
         num_sites = len(self.setup.sites)
-        received = num_sites * encoded_bytes(self.uplink, params)
+        received_bytes = num_sites * encoded_bytes(self.uplink, params)
         num_recipients = 1 if self.setup.bucket else num_sites
-        served = num_recipients * encoded_bytes(self.downlink, params)
+        served_bytes = num_recipients * self._increment_bytes
         # A new full copy reads the old copy, adds each round's increment once, and is written.
         copy_s = costs.READ_S + costs.WRITE_S
         return {
-            "decide": costs.DECIDE_S * (received + served),
-            "receive": costs.RECEIVE_S * received,
+            "decide": costs.DECIDE_S * (received_bytes + served_bytes),
+            "receive": costs.RECEIVE_S * received_bytes,
             "merge": costs.merge_s(params, num_sites, self.rule),
-            "serve": costs.SERVE_S * served,
+            "serve": costs.SERVE_S * served_bytes,
             "snapshots": (costs.REPLAY_S + copy_s / self.snapshot_rounds) * params,
         }
 
     def join_cpu_s(self, num_increments: float) -> float:
         """The mergers' CPU time for a learner that joins this many rounds after a full copy."""
-        each_s = costs.READ_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
-        return each_s * self.setup.params
+        per_parameter_s = (
+            costs.READ_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
+        )
+        return per_parameter_s * self.setup.params
 
     @property
     def _merging_cores(self) -> float:
@@ -156,6 +177,7 @@ class SyncerLoad(RoundTraffic):
         """The minimum time that the syncer's machine needs for a round, given its CPUs and disk."""
         cpu_s = self.cpu_s
         all_work_s = sum(cpu_s.values()) / self.setup.syncer.cores
+        # A merger uses at most one core for transfers.
         transfer_s = (cpu_s["receive"] + cpu_s["serve"]) / max(1, self.num_mergers)
         disk_s = self.disk_bytes_s * self.round_s / (1e6 * self.setup.syncer.disk_mb_s)
         return max(self.P * self.merge_s, all_work_s, transfer_s, disk_s)
@@ -198,7 +220,7 @@ class SyncerLoad(RoundTraffic):
 
         Only the syncer's memory is checked, because longer rounds relieve every other bottleneck.
         """
-        memory_gb = self.setup.syncer.memory_gb
+        memory_gb = self.setup.syncer.memory_gb  # uploads may use `UPLOAD_SHARE` of it
         if self.waiting_bytes / 1e9 <= UPLOAD_SHARE * memory_gb:
             return ""
         needed_gb = math.ceil(self.waiting_bytes / 1e9 / UPLOAD_SHARE)
@@ -210,7 +232,10 @@ class SyncerLoad(RoundTraffic):
 
     @property
     def _rounds_between_snapshots(self) -> float:
-        """A snapshot is due after a time or a number of merges, whichever comes first."""
+        """A snapshot is due after a time or a number of merges, whichever comes first.
+
+        Not every snapshot writes a full copy: `snapshot_rounds` is the interval of those that do.
+        """
         service = ServiceSettings()
         num_rounds = min(
             service.snapshot_every_s / self.round_s,
@@ -230,20 +255,20 @@ class SyncerLoad(RoundTraffic):
         """
         params = self.setup.params
         threshold_bytes = (1 if self.setup.bucket else FOLD_AT) * FULL_BYTES * params
-        rounds_to_threshold = threshold_bytes / encoded_bytes(self.downlink, params)
-        between = self._rounds_between_snapshots
-        return between * math.ceil(rounds_to_threshold / between)
+        rounds_to_threshold = threshold_bytes / self._increment_bytes
+        rounds_per_snapshot = self._rounds_between_snapshots
+        return rounds_per_snapshot * math.ceil(rounds_to_threshold / rounds_per_snapshot)
 
     @property
-    def _stored_bytes(self) -> float:
+    def _stored_bytes_per_round(self) -> float:
         """Bytes that a round adds to the store: its increments, and its share of a full copy."""
         params = self.setup.params
-        return encoded_bytes(self.downlink, params) + FULL_BYTES * params / self.snapshot_rounds
+        return self._increment_bytes + FULL_BYTES * params / self.snapshot_rounds
 
     @property
     def _merge_disk_bytes(self) -> float:
         """Bytes that the merges of one round read from the disk and write to it."""
-        increments = 0 if self.setup.bucket else encoded_bytes(self.downlink, self.setup.params)
+        increments = 0 if self.setup.bucket else self._increment_bytes
         return increments + 2 * self.state_on_disk_bytes  # the state is read and written back
 
     @property
@@ -251,16 +276,17 @@ class SyncerLoad(RoundTraffic):
         """Bytes per second to and from the syncer's disk. Whatever is stored is read again for the
         next snapshot.
         """
-        stored = 0.0 if self.setup.bucket else self._stored_bytes
+        stored = 0.0 if self.setup.bucket else self._stored_bytes_per_round
         return 2 * (stored + self.state_on_disk_bytes) / self.round_s
 
     @property
     def disk_bytes(self) -> float:
         """The space that the run needs, on the syncer's disk or in the bucket."""
         params = self.setup.params
-        # Increments are kept from some rounds before the second newest snapshot's full copy.
+        # Increments are kept from `KEPT_INCREMENTS` rounds before the second newest snapshot's
+        # full copy.
         num_rounds = KEPT_INCREMENTS + self.snapshot_rounds + self._rounds_between_snapshots
-        increments = num_rounds * encoded_bytes(self.downlink, params)
+        increments = num_rounds * self._increment_bytes
         copies = FULL_COPIES * FULL_BYTES * params
         event_recordings = KEPT_BYTES
         return copies + increments + self.state_on_disk_bytes + event_recordings
@@ -273,5 +299,5 @@ class SyncerLoad(RoundTraffic):
         on average half of the increments until the next full copy.
         """
         params = self.setup.params
-        increments = self.snapshot_rounds / 2 * encoded_bytes(self.downlink, params)
+        increments = self.snapshot_rounds / 2 * self._increment_bytes
         return ServiceSettings().keep_snapshots * round(FULL_BYTES * params + increments)

@@ -49,7 +49,7 @@ class SyncerNode:
         self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
         """The merges and records that aren't in the snapshot, as the events that replay them."""
         self.bodies: dict[str, bytes] = {}
-        """The bytes of the pseudo-gradients that are waiting to be merged."""
+        """The bytes of the pseudo-gradients that are waiting to be merged, by "ID/fragment"."""
         self._busy_until_s = 0.0
         """When all merges that have been ordered will have been computed."""
 
@@ -75,9 +75,9 @@ class SyncerNode:
                 self.bodies.pop(f"{effect.id}/{effect.fragment}", None)
             case fx.Close():
                 node = self.world.learners[effect.learner]
-                if node.core.state.process == effect.process:
+                if node.core.state.process == effect.process:  # it hasn't restarted since
                     node.disconnect("closed by the syncer", learner_notices=True)
-            case _:
+            case _:  # these need no action in a simulation
                 assert isinstance(effect, fx.Note | fx.Refuse), effect
 
     def receive_upload(self, pseudo_gradient: PseudoGradient, body: bytes, defect: str) -> None:
@@ -98,18 +98,24 @@ class SyncerNode:
     def _merge(self, order: fx.Merge) -> None:
         """Queue a merge behind the earlier merges.
 
-        Its latency has two halves: the result is logged after the first, and reported to the core
-        after the second. So a kill can fall between the two.
+        It waits for them, and occupies the syncer for `busy_s`. Then comes its latency `merge_s`,
+        in two halves, so that a kill can fall between logging the result and reporting it:
+
+            waiting | busy_s | merge_s / 2 | merged and logged | merge_s / 2 | the core is told
         """
         conditions = self.world.conditions
         now_s = self.world.clock.now_s
         self._busy_until_s = max(self._busy_until_s, now_s) + conditions.busy_s
         delay_s = self._busy_until_s - now_s + conditions.merge_s / 2
         self._after(
-            delay_s, lambda: self._merge_and_log(order, conditions.busy_s, conditions.merge_s / 2)
+            delay_s,
+            lambda: self._merge_and_log(
+                order, took_s=conditions.busy_s, report_after_s=conditions.merge_s / 2
+            ),
         )
 
     def _merge_and_log(self, order: fx.Merge, took_s: float, report_after_s: float) -> None:
+        """Merge now, and tell the core later. `took_s` is the duration that the core is told."""
         if self.disk_full:
             self.tell(ev.MergeFailed(order.fragment, order.version, "disk_full", "disk is full"))
             return
@@ -117,6 +123,7 @@ class SyncerNode:
         keys = [_key(term.pseudo_gradient) for term in order.terms]
         digest = payload.merge(order, {key: self.bodies.get(key, b"") for key in keys})
         self._append_to_log(ev.MergeRecovered(order, digest))
+        # On slow links, the core may order a codec with fewer bits than usual.
         relative_size = self.world.run.coding_sizes.get(order.coding, 1.0)
         self.increment_sizes[order.fragment].append(relative_size)
         merged = ev.Merged(
@@ -156,7 +163,8 @@ class SyncerNode:
     def _is_in_snapshot(self, entry: ev.MergeRecovered | ev.RecordRecovered) -> bool:
         if isinstance(entry, ev.MergeRecovered):
             return entry.merge.version <= self.snapshot.fragments[entry.merge.fragment].version
-        # A record that was still being written at the time of the snapshot is `pending` in it.
+        # Records are numbered, and `record_number` is the last that the core had ordered. One that
+        # was still being written at the time of the snapshot is `pending` in it.
         return (
             entry.number <= self.snapshot.record_number
             and entry.number not in self.snapshot.pending
@@ -187,10 +195,10 @@ class SyncerNode:
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:
         """Run `action` after a delay, if this process still exists then."""
-        number = self.process_number
+        scheduled_by = self.process_number
 
         def run() -> None:
-            if self.process_number == number:
+            if self.process_number == scheduled_by:
                 action()
 
         self.world.clock.after(delay_s, run)

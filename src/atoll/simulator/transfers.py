@@ -34,19 +34,27 @@ READ_OWN_S = 1.0
 UNLIMITED_BYTES_S = 10**12
 """The speed that is reported for a link without a limit."""
 NO_VERSION = -1
+"""In place of a version number: there is none yet, or the syncer is down."""
 
 
 class TransferringNode(Protocol):
-    """The attributes of a `LearnerNode` that its transfers use. That class explains them."""
+    """The attributes of a `LearnerNode` that its transfers use."""
 
     world: World
     name: str
     spec: SiteSpec
+    """The site. `coding_s` is its time to encode or decode a fragment. `weights` is a label for the
+    pretrained weights that it loads, or empty."""
     core: LearnerCore
+    """Its `state.holdings[fragment]` has the versions that it knows of, awaits, and has."""
     connection: int
+    """The number of the open connection to the syncer; 0 if there is none."""
     up: Lane
+    """The queue of the site's uploads."""
     down: Lane
+    """The queue of the site's downloads."""
     next_defect: str
+    """What is wrong with the next upload, such as "checksum"; empty if nothing is."""
 
     def tell(self, event: ev.LearnerEvent) -> None: ...
 
@@ -78,17 +86,17 @@ class SimulatedTransfers:
         usual_bytes = self._world.conditions.sizes.upload_bytes(pseudo_gradient.fragment)
         # On a slow link, the syncer may have asked for a codec with fewer bits.
         relative_size = self._world.run.coding_sizes.get(pseudo_gradient.coding, 1.0)
-        took_s = self._send_up(round(relative_size * usual_bytes))
+        transfer_s = self._send_up(round(relative_size * usual_bytes))
         connection = node.connection
 
         def arrive() -> None:
-            if self._is_gone(connection):
+            if self._is_disconnected(connection):
                 node.tell(ev.UploadFailed(pseudo_gradient.id, "the connection broke", final=False))
                 return
             self._world.syncer.receive_upload(pseudo_gradient, body, defect)
             node.tell(ev.Uploaded(pseudo_gradient.id))
 
-        self._after(node.spec.coding_s + took_s, arrive)
+        self._after(node.spec.coding_s + transfer_s, arrive)
 
     def fetch(self, order: fx.Fetch) -> None:
         """Download and decode the newest published version of a fragment.
@@ -100,6 +108,7 @@ class SimulatedTransfers:
         fragment = order.fragment
         connection = node.connection
         version = self._world.published_version(fragment)
+        # Unless it wants all values, the learner builds on its newest installed or fetched version.
         held_version = NO_VERSION if order.full else node.core.state.holdings[fragment].newest_here
         if held_version == NO_VERSION:  # the download replaces all values
             self._fragments_from_own_weights.discard(fragment)
@@ -110,10 +119,10 @@ class SimulatedTransfers:
             sizes = self._world.conditions.sizes
             num_bytes = sizes.download_bytes(fragment, held_version, version, relative_sizes)
             self._world.payload.fetch(node.name, fragment, version)
-        took_s = self._send_down(num_bytes)
+        transfer_s = self._send_down(num_bytes)
 
         def arrive() -> None:
-            if self._is_gone(connection) or version == NO_VERSION:
+            if self._is_disconnected(connection) or version == NO_VERSION:
                 why = "the connection broke"
                 node.tell(ev.FetchFailed(fragment, order.version, why, full=False))
                 return
@@ -123,7 +132,7 @@ class SimulatedTransfers:
             if version >= awaited_version:
                 node.tell(ev.Fetched(fragment, version))
 
-        self._after(took_s + node.spec.coding_s, arrive)
+        self._after(transfer_s + node.spec.coding_s, arrive)
 
     # ------------------------------------------------------------ version 0
 
@@ -135,21 +144,23 @@ class SimulatedTransfers:
         """
         node = self._node
         holdings = node.core.state.holdings
+        # `latest` is the newest version that the syncer has announced.
         missing = [number for number in fragments if holdings[number].latest == NO_VERSION]
         if not missing:
             node.tell(ev.InitialUploaded())
             return
         fragment, *others = missing
+        # Version 0 has the same size in both directions.
         num_bytes = self._world.conditions.sizes.download_bytes(fragment, NO_VERSION, version=0)
         # Sites without pretrained weights don't report their link's speed here, so that runs
         # whose first round begins with unknown links are simulated too.
-        took_s = self._send_up(num_bytes, reports_speed=bool(node.spec.weights))
+        transfer_s = self._send_up(num_bytes, reports_speed=bool(node.spec.weights))
         # The syncer stores what all sites send at once, which may be slower than the link.
-        took_s = max(took_s, self._world.conditions.storing_s * self._num_sending_initial())
+        transfer_s = max(transfer_s, self._world.conditions.storing_s * self._num_sending_initial())
         connection = node.connection
 
         def arrive() -> None:
-            if self._is_gone(connection):
+            if self._is_disconnected(connection):
                 self._after(self._world.settings.retry_s, lambda: self.upload_initial(fragments))
                 return
             digest = self._world.payload.initial(node.name, fragment)
@@ -158,12 +169,13 @@ class SimulatedTransfers:
             self._world.syncer.receive_initial(fragment, digest)
             self.upload_initial(tuple(others))
 
-        self._after(took_s, arrive)
+        self._after(transfer_s, arrive)
 
     def read_own_weights(self) -> None:
         """Read the site's pretrained weights, and report their digest to the core."""
         node = self._node
-        fragments = range(self._world.settings.P)
+        num_fragments = self._world.settings.P
+        fragments = range(num_fragments)
 
         def report() -> None:
             if node.core.state.own_weights.status == READING:  # the core still wants them
@@ -172,7 +184,7 @@ class SimulatedTransfers:
                 node.tell(ev.OwnFragmentRead(fragment))
             node.tell(ev.OwnWeightsRead(digest_of_weights(map(self._own_digest, fragments))))
 
-        self._after(READ_OWN_S + len(fragments) * node.spec.coding_s, report)
+        self._after(READ_OWN_S + num_fragments * node.spec.coding_s, report)
 
     def _own_digest(self, fragment: int) -> str:
         """A stand-in for the hash of a fragment of the site's pretrained weights."""
@@ -186,7 +198,7 @@ class SimulatedTransfers:
 
     # ------------------------------------------------------------ the link
 
-    def _is_gone(self, connection: int) -> bool:
+    def _is_disconnected(self, connection: int) -> bool:
         """Whether the connection with this number has been closed. 0 means that there was none."""
         return not connection or self._node.connection != connection
 
@@ -195,21 +207,21 @@ class SimulatedTransfers:
         link = self._effective_link()
         lane = self._node.up
         lane.bytes_s = link.up_bytes_s
-        took_s, measured_bytes_s = lane.carry(self._world.clock.now_s, num_bytes, link)
+        transfer_s, measured_bytes_s = lane.carry(self._world.clock.now_s, num_bytes, link)
         if reports_speed:
-            self._report_speed(took_s, up_bytes_s=measured_bytes_s)
-        return took_s
+            self._report_speed(transfer_s, up_bytes_s=measured_bytes_s)
+        return transfer_s
 
     def _send_down(self, num_bytes: int) -> float:
         """Queue bytes from the syncer. Returns the seconds until they have arrived."""
         link = self._effective_link()
         lane = self._node.down
         lane.bytes_s = link.down_bytes_s
-        took_s, measured_bytes_s = lane.carry(self._world.clock.now_s, num_bytes, link)
-        self._report_speed(took_s, down_bytes_s=measured_bytes_s)
-        return took_s
+        transfer_s, measured_bytes_s = lane.carry(self._world.clock.now_s, num_bytes, link)
+        self._report_speed(transfer_s, down_bytes_s=measured_bytes_s)
+        return transfer_s
 
-    def _report_speed(self, took_s: float, **speed: float) -> None:
+    def _report_speed(self, transfer_s: float, **speed: float) -> None:
         """Tell the core a transfer's speed, soon after the transfer begins.
 
         `speed` is the field of `ev.LinkMeasured` to update: `up_bytes_s` or `down_bytes_s`.
@@ -222,9 +234,10 @@ class SimulatedTransfers:
 
         def report() -> None:
             if node.connection and node.core.state.phase != OVER:
-                node.tell(replace(node.core.state.link, **measured))
+                last_report = node.core.state.link  # it keeps the other direction's speed
+                node.tell(replace(last_report, **measured))
 
-        self._after(min(took_s, MEASURED_AFTER_S), report)
+        self._after(min(transfer_s, MEASURED_AFTER_S), report)
 
     def _effective_link(self) -> Link:
         """The site's link, with its bandwidth limited to the site's share of the syncer's link.
@@ -232,18 +245,22 @@ class SimulatedTransfers:
         All connected sites share the syncer's link equally. While some sites upload version 0, the
         others send nothing, so only those sites share the direction towards the syncer.
         """
-        own = self._node.spec.link
-        syncers = self._world.conditions.syncer_link
-        is_syncer_limited = syncers.up_bytes_s or syncers.down_bytes_s
+        site_link = self._node.spec.link
+        syncer_link = self._world.conditions.syncer_link
+        is_syncer_limited = syncer_link.up_bytes_s or syncer_link.down_bytes_s
         if not self._node.connection or not is_syncer_limited:
-            return own
+            return site_link
         num_connected = len([node for node in self._world.learners.values() if node.connection])
         num_senders = self._num_sending_initial() or num_connected
         # What is "up" for a site is "down" for the syncer.
         return replace(
-            own,
-            up_bytes_s=_slowest(own.up_bytes_s, syncers.down_bytes_s / max(1, num_senders)),
-            down_bytes_s=_slowest(own.down_bytes_s, syncers.up_bytes_s / max(1, num_connected)),
+            site_link,
+            up_bytes_s=_slowest(
+                site_link.up_bytes_s, syncer_link.down_bytes_s / max(1, num_senders)
+            ),
+            down_bytes_s=_slowest(
+                site_link.down_bytes_s, syncer_link.up_bytes_s / max(1, num_connected)
+            ),
         )
 
     def _num_sending_initial(self) -> int:

@@ -47,10 +47,11 @@ from atoll.common.store.places import check_store, is_bucket
 from atoll.core.reasons import ENDED
 from atoll.core.states import INITIAL, TRAINING
 from atoll.syncer import Refusal, SyncerError
-from atoll.syncer.api.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
+from atoll.syncer.api.accept import Connections, listen
 from atoll.syncer.api.authorize import guard, route
 from atoll.syncer.api.control_socket import ControlSocket
 from atoll.syncer.api.handlers import Handlers
+from atoll.syncer.api.http_limits import IDLE_S, MeteredHandler, RequestLog
 from atoll.syncer.api.mailbox import SyncerMailbox
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.api.tile_gate import TileGate

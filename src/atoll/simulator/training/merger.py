@@ -4,7 +4,8 @@
 (`tensors/merge.py`) as a real run, and a merge has the same stages:
 
 1. Split each *pseudo-gradient* (a site's values minus the shared model's) into *tiles*, which are
-   pieces of a fragment. A `Measured` is a tile's values together with their squared norms.
+   pieces of a fragment. A `Measured` is a tile's values (`file`, in the format in which they are
+   stored) together with their squared norms (`squares`).
 2. Run the trust checks (`tensors/trust.py`). They give each pseudo-gradient its coefficient in the
    average, which is reduced for an outlier.
 3. Merge the parameters' tiles and apply the outer optimizer. Tiles of buffers, such as BatchNorm
@@ -47,22 +48,27 @@ from atoll.tensors.trust import Claim, Sums, WorkHistory, judge
 
 @dataclass(frozen=True, slots=True)
 class EncodedPseudoGradient:
-    """A pseudo-gradient of a whole fragment in one codec, ready to be merged.
-
-    The fields besides `codec` and `payload` go to the trust checks: `trust.Claim` explains them.
-    """
+    """A pseudo-gradient of a whole fragment in one codec, ready to be merged."""
 
     name: str
+    """The pseudo-gradient's ID."""
     codec: Codec
     payload: Payload
+    """The values, encoded in `codec`."""
     weight: float
+    """Its weight in the average, before the weights are normalized."""
     scale: float = 1.0
+    """A factor for its values, on top of its share of the average."""
     rounds: float = 1.0
+    """How many rounds' worth of steps it contains."""
     is_guest: bool = False
+    """Whether its site is untrusted."""
     has_share: bool = False
+    """Whether the sites' data is non-IID, so that work is weighted by each site's share of it."""
 
     @property
     def claim(self) -> Claim:
+        """What the trust checks need to know, besides the values."""
         coding: Coding = "int2" if self.codec == "int2" else USUAL
         return Claim(
             name=self.name,
@@ -80,6 +86,7 @@ class FragmentState:
     """A fragment's published version, and the merge state that belongs to it."""
 
     published: Published
+    """The version's number, its digest, and its flat fp32 values: parameters, then buffers."""
     momentum: tuple[Tensor, ...]
     """The outer momentum of each tile."""
     last_step: tuple[Measured, ...] = ()
@@ -92,11 +99,13 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class MergeResult:
-    """The fragment's next state, and the results of the trust checks (see `trust.Verdict`)."""
+    """The fragment's next state, and the results of the trust checks."""
 
     state: FragmentState
     outliers: tuple[str, ...] = ()
+    """The IDs of the pseudo-gradients that failed a check."""
     cosines: tuple[tuple[str, float], ...] = ()
+    """How well each pseudo-gradient agreed with the others, as a cosine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +142,7 @@ class FragmentMerger:
         self.settings = settings
         self.tiles = tiles_of(fragment)
         self._history = history or WorkHistory()
-        self._number = number
+        self._fragment_number = number
 
     def initial(self, values: Tensor) -> FragmentState:
         """Create the state of version 0 from flat fp32 values."""
@@ -154,18 +163,21 @@ class FragmentMerger:
         """
         ordered = sorted(pseudo_gradients, key=lambda each: each.name)  # for reproducible sums
         numel = self.fragment.numel
-        outer = self.settings.outer.at(state.version + 1)
-        sent = [self._tiled(decode(each.codec, each.payload, numel)) for each in ordered]
+        outer = self.settings.outer.at(state.version + 1)  # the settings for this merge
+        site_tiles = [self._tiled(decode(each.codec, each.payload, numel)) for each in ordered]
         claims = [each.claim for each in ordered]
-        sums = self._measure_for_trust_checks(state, sent, outer)
-        verdict = judge(self._number, numel, claims, sums, self._history, outer)
+        sums = self._measure_for_trust_checks(state, site_tiles, outer)
+        verdict = judge(self._fragment_number, numel, claims, sums, self._history, outer)
+        # The verdict has two coefficients for each pseudo-gradient: for parameters and buffers.
         weighted = [
             TiledPseudoGradient(tiles, coefficient, claim.is_guest)
-            for tiles, coefficient, claim in zip(sent, verdict.parameters, claims, strict=True)
+            for tiles, coefficient, claim in zip(
+                site_tiles, verdict.parameters, claims, strict=True
+            )
         ]
         step = self._adjust_step(Step(outer, self.settings.rule, weighted))
         codec = codec_of(coding, self.settings.downlink_codec)
-        merged = self._next_state(state, step, codec, sent, verdict.buffers)
+        merged = self._next_state(state, step, codec, site_tiles, verdict.buffers)
         return MergeResult(merged, verdict.outliers, verdict.cosines)
 
     def _adjust_step(self, step: Step) -> Step:
@@ -173,19 +185,24 @@ class FragmentMerger:
         return step
 
     def _measure_for_trust_checks(
-        self, state: FragmentState, sent: Sequence[Sequence[Measured]], outer: OuterSettings
+        self, state: FragmentState, site_tiles: Sequence[Sequence[Measured]], outer: OuterSettings
     ) -> Sums:
         """Compute norms, inner products and largest values of the parameters, without buffers.
 
-        `sent[i][t]` is tile t of pseudo-gradient i.
+        `site_tiles[i][t]` is tile t of pseudo-gradient i.
         """
-        numbers = [tile.number for tile in self.tiles if not tile.is_buffer]
-        inner_products = torch.zeros(len(sent), len(sent), dtype=torch.float64)
-        for number in numbers:
-            inner_products += products(kernels, [tiles[number].file for tiles in sent], None)
-        squares = [fsum(fsum(tiles[number].squares) for number in numbers) for tiles in sent]
+        parameter_tiles = [tile.number for tile in self.tiles if not tile.is_buffer]
+        inner_products = torch.zeros(len(site_tiles), len(site_tiles), dtype=torch.float64)
+        for number in parameter_tiles:
+            files = [tiles[number].file for tiles in site_tiles]
+            inner_products += products(kernels, files, sample=None)  # over all values
+        # For each pseudo-gradient: its squared norm, and its largest absolute value.
+        squares = [
+            fsum(fsum(tiles[number].squares) for number in parameter_tiles) for tiles in site_tiles
+        ]
         peaks = [
-            max((peak(tiles[number].file) for number in numbers), default=0.0) for tiles in sent
+            max((peak(tiles[number].file) for number in parameter_tiles), default=0.0)
+            for tiles in site_tiles
         ]
         parameters = state.published.values[: self.fragment.first_buffer]
         last_step_squares = fsum(fsum(change.squares) for change in state.last_step)
@@ -213,10 +230,10 @@ class FragmentMerger:
         state: FragmentState,
         step: Step,
         codec: Codec,
-        sent: Sequence[Sequence[Measured]],
+        site_tiles: Sequence[Sequence[Measured]],
         buffer_coefficients: Sequence[float],
     ) -> FragmentState:
-        """Apply `step` to the parameters, and average the buffers in `sent`.
+        """Apply `step` to the parameters, and average the buffers in `site_tiles`.
 
         The parameters change by exactly what the sites will download: the step, rounded to `codec`.
         `packed` reads a tile's values from the flat fragment, and `unpack_` writes them back.
@@ -227,7 +244,7 @@ class FragmentMerger:
         for group in self._groups():
             if group[0].is_buffer:
                 tile = group[0]
-                files = [tiles[tile.number].file for tiles in sent]
+                files = [tiles[tile.number].file for tiles in site_tiles]
                 terms = list(zip(files, buffer_coefficients, strict=True))
                 # Buffers are published as their new values, not as a difference.
                 buffers = merged_buffers(packed(tile, values), terms)

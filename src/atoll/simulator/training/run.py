@@ -7,15 +7,13 @@ decides what happens when, and `RunTensors` does the real training and merging.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
 
 from torch import nn
 
-from atoll.core.reasons import ENDED
 from atoll.core.settings import (
     JobSettings,
     ProtocolSettings,
@@ -23,27 +21,16 @@ from atoll.core.settings import (
     SettingsError,
     refuse_unknown,
 )
-from atoll.simulator.network import SiteSpec
+from atoll.simulator.training.make_world import make_world, schedule_failures
 from atoll.simulator.training.own_merger import MergeFunction, OuterFunction
+from atoll.simulator.training.run_world import run_to_end
 from atoll.simulator.training.site import MEGABIT_BYTES, Failure, SimulatedSite
-from atoll.simulator.training.task import Curve, Task, progress_bar
+from atoll.simulator.training.task import Curve, Task
 from atoll.simulator.training.tensors import RunTensors
-from atoll.simulator.wire import body_sizes
-from atoll.simulator.world import Conditions, World
 from atoll.syncer.settings import SyncerSettings, settings_from
-from atoll.tensors.merge import MergeError
 from atoll.tensors.settings import MergeSettings, Merging, OuterSettings
-from atoll.tensors.sizes import coding_sizes, encoded_bytes
+from atoll.tensors.sizes import encoded_bytes
 
-MERGE_S = 0.2
-"""The simulated duration of a merge."""
-FOREVER_S = 1e9
-"""Stands in for an infinite duration where the clock needs a number."""
-MISCOUNT = 50
-"""The factor by which a miscounting site overstates its number of samples."""
-STUCK_S = 3 * 3600.0
-"""A simulation gives up after about this long without a merge. This is longer than any timeout of
-the protocol. A run whose sites are all gone has no timeout, and would wait forever."""
 TABLES: Mapping[str, Any] = {
     "run": RunSettings,
     "protocol": ProtocolSettings,
@@ -51,6 +38,7 @@ TABLES: Mapping[str, Any] = {
     "outer": OuterSettings,
     "job": JobSettings,
 }
+"""The class that holds each table of the `settings` argument."""
 KEYS = ("recipe", "uplink", *TABLES)
 """The keys that the `settings` argument may have."""
 
@@ -125,24 +113,27 @@ def simulate(
     With `merge` or `outer`, a fine-tune's learning rate isn't scaled, unless `[run] rate_factor`
     says so.
     """
-    described = [SimulatedSite()] * sites if isinstance(sites, int) else list(sites)
-    if all(site.is_guest for site in described) or not task.steps:
+    site_list = [SimulatedSite()] * sites if isinstance(sites, int) else list(sites)
+    if all(site.is_guest for site in site_list) or not task.steps:
         raise SettingsError("a run needs a step, and a site that isn't a guest: add that")
     _check_own_merging(merge, outer, settings or {})
-    named = {_name_of(number): site for number, site in enumerate(described)}
-    first = task.first_model(seed)
-    run = _settings(task, described, settings or {}, has_own_merging=bool(merge or outer))
-    numel = sum(tensor.numel() for tensor in first.parameters() if tensor.requires_grad)
-    run = replace(run, protocol=run.protocol.for_model(numel))
-    tensors = RunTensors(task, first, named, run, merge, outer)
-    world = _make_world(tensors, named, run, seed)
+    sites_by_name = {_site_name(number): site for number, site in enumerate(site_list)}
+    first_model = task.first_model(seed)
+    all_settings = _complete_settings(
+        task, site_list, settings or {}, has_own_merging=bool(merge or outer)
+    )
+    numel = sum(tensor.numel() for tensor in first_model.parameters() if tensor.requires_grad)
+    # The number of fragments, P, depends on the size of the model.
+    all_settings = replace(all_settings, protocol=all_settings.protocol.for_model(numel))
+    tensors = RunTensors(task, first_model, sites_by_name, all_settings, merge, outer)
+    world = make_world(tensors, sites_by_name, all_settings, seed)
     tensors.world = world
-    last_event_s = _schedule_failures(world, named, syncer_failures)
-    curve, why = _run_to_end(task, tensors, num_scores, last_event_s)
+    last_recovery_s = schedule_failures(world, sites_by_name, syncer_failures)
+    curve, why = run_to_end(task, tensors, num_scores, last_recovery_s)
 
     def train_data_parallel() -> Curve:
         alone = task.alone(seed, num_scores)
-        step_s = _data_parallel_step_s(described, numel)
+        step_s = _data_parallel_step_s(site_list, numel)
         return replace(alone, seconds=[steps * step_s for steps in alone.steps])
 
     core = world.syncer.core
@@ -152,7 +143,7 @@ def simulate(
         model=tensors.model(),
         why=why,
         merging=_describe_merging(tensors.merging, merge, outer),
-        num_rounds=core.state.tally.merges / run.protocol.P,
+        num_rounds=core.state.tally.merges / all_settings.protocol.P,
         bytes_per_site=sum(node.up.num_bytes + node.down.num_bytes for node in nodes) / len(nodes),
         site_steps=list(tensors.steps.values()),
         status=dict(core.status()),
@@ -184,12 +175,12 @@ def _describe_merging(
     return f"merges with {rule}, {step}"
 
 
-def _name_of(number: int) -> str:
+def _site_name(number: int) -> str:
     """The name of the site with this index: a, b, ..., z, za, zb, ..."""
     return "z" * (number // 26) + chr(ord("a") + number % 26)
 
 
-def _settings(
+def _complete_settings(
     task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], has_own_merging: bool
 ) -> SyncerSettings:
     """Check the caller's settings, and add the simulation's defaults. `has_own_merging` says
@@ -208,144 +199,20 @@ def _settings(
         run["budget_steps"] = task.steps  # the other loops tell the syncer their length
     if has_own_merging:
         run["rate_factor"] = 1.0  # don't scale the learning rate
+    # M is the number of sites that the run expects, without guests.
     protocol = {"M": sum(not site.is_guest for site in sites), **tables.get("protocol", {})}
     return settings_from({**tables, "run": {**run, **tables.get("run", {})}, "protocol": protocol})
 
 
-def _make_world(
-    tensors: RunTensors, sites: Mapping[str, SimulatedSite], run: SyncerSettings, seed: int
-) -> World:
-    """Build the simulated sites and the syncer, with the real sizes of their transfers."""
-    specs = [
-        SiteSpec(
-            name,
-            tensors.step_s(name, tensors.script.batch_size(site)),
-            link=site.link,
-            joins_at_s=site.joins_at_s,
-            is_guest=site.is_guest,
-        )
-        for name, site in sites.items()
-    ]
-    sizes = tuple(fragment.numel for fragment in tensors.layout.fragments)
-    # Every site has the first model already, so its upload and download use the cheapest codec.
-    bodies = body_sizes(sizes, run.uplink, run.merge.downlink_codec, initial="int4")
-    run_settings = replace(run.run, fragment_sizes=sizes)
-    is_any_link_limited = any(spec.link.up_bytes_s or spec.link.down_bytes_s for spec in specs)
-    if is_any_link_limited:
-        # Given the bytes per round, the syncer adapts the length of the rounds to the links.
-        run_settings = replace(run_settings, up_bytes=sum(bodies.up), down_bytes=sum(bodies.down))
-        # Given the sizes in other codecs, it may also switch to fewer bits, but only from int4.
-        uses_int4 = run.uplink == run.merge.downlink_codec == "int4"
-        codings = coding_sizes(lambda codec: encoded_bytes(codec, sum(sizes)))
-        run_settings = replace(run_settings, coding_sizes=codings if uses_int4 else {})
-    conditions = Conditions(
-        seed, merge_s=MERGE_S, sizes=bodies, check=False, is_new_model=tensors.merging.is_new
-    )
-    return World(run.protocol, run_settings, specs, conditions, tensors)
-
-
-def _schedule_failures(
-    world: World, sites: Mapping[str, SimulatedSite], of_syncer: Sequence[Failure]
-) -> float:
-    """Put all failures on the clock. Returns the last time at which anything joins or recovers."""
-    times_s = [site.joins_at_s for site in sites.values()]
-
-    def schedule(failure: Failure, begin: Callable[[], None], end: Callable[[], None]) -> None:
-        world.clock.at(failure.at_s, begin)
-        if failure.for_s < math.inf:
-            times_s.append(failure.at_s + failure.for_s)
-            world.clock.at(times_s[-1], end)
-
-    for name, site in sites.items():
-        node = world.learners[name]
-        for failure in site.failures:
-            set_token_factor = partial(setattr, node, "boast")
-            # For each kind of failure: how it begins, and how it ends.
-            actions: dict[str, tuple[Callable[[], None], Callable[[], None]]] = {
-                "killed": (node.kill, node.revive),
-                "cut off": (node.cut_link, node.restore_link),
-                "hung": (partial(node.stall, min(failure.for_s, FOREVER_S)), lambda: None),
-                "miscounting": (partial(set_token_factor, MISCOUNT), partial(set_token_factor, 1)),
-            }
-            schedule(failure, *actions[failure.kind])
-    for failure in of_syncer:
-        if failure.kind != "killed" or failure.for_s == math.inf:
-            raise SettingsError('the syncer can only fail as in Failure("killed", at_s, for_s)')
-        schedule(failure, world.syncer.kill, world.syncer.start)
-    return max(times_s)
-
-
-def _run_to_end(
-    task: Task, tensors: RunTensors, num_scores: int, last_event_s: float
-) -> tuple[Curve, str]:
-    """Run the simulation, scoring the model at even intervals. Returns the scores, and why the run
-    has ended.
-    """
-    world = tensors.world
-    curve = Curve()
-
-    def steps_done() -> float:
-        return tensors.num_samples / task.batch_size
-
-    def score() -> float:
-        return task.score_of(tensors.model())
-
-    curve.add(steps=0.0, seconds=0.0, score=score())
-    try:
-        with progress_bar(f"{len(world.learners)} sites") as show:
-
-            def after_merge() -> None:
-                steps = steps_done()
-                show(steps / task.steps)
-                # With 20 scores, score k is due after k / 20 of the steps. The last is added below.
-                next_score = len(curve.steps)
-                if next_score < num_scores and next_score <= num_scores * steps / task.steps:
-                    curve.add(steps, world.clock.now_s, score())
-
-            why = _run_world(world, last_event_s, after_merge)
-        final_score = score()
-    except MergeError as error:
-        why = f"it has diverged: {error}"
-        final_score = math.nan
-    curve.add(steps_done(), world.clock.now_s, final_score)
-    return curve, why
-
-
-def _run_world(world: World, last_event_s: float, after_merge: Callable[[], None]) -> str:
-    """Run the clock until the run ends or is stuck, and return the reason.
-
-    A run doesn't count as idle before `last_event_s`, when the last site joins or recovers.
-    """
-    num_merges = 0
-    idle_since_s = last_event_s
-    while True:
-        state = world.syncer.core.state  # a restart of the syncer replaces this object
-        if state.phase == ENDED:
-            return state.why
-        if state.tally.merges != num_merges:
-            num_merges = state.tally.merges
-            idle_since_s = max(last_event_s, world.clock.now_s)
-            after_merge()
-        has_run_an_action = world.clock.run_one()
-        if not has_run_an_action or _is_stuck(world, idle_since_s):
-            return f"it can't go on: {world.syncer.core.status()['waiting'] or 'no merges'}"
-
-
-def _is_stuck(world: World, idle_since_s: float) -> bool:
-    """Whether too much time has passed since `idle_since_s` for another merge to be expected."""
-    idle_s = world.clock.now_s - idle_since_s
-    if idle_s < STUCK_S:  # a shortcut, because this is called after every event
-        return False
-    step_s = max(node.spec.step_s for node in world.learners.values())
-    # With slow steps or links, a healthy round can be long too, so allow for two more rounds.
-    round_steps = max(world.settings.H, world.syncer.core.state.needed_steps)
-    return idle_s > STUCK_S + 2 * step_s * round_steps
-
-
 def _data_parallel_step_s(sites: Sequence[SimulatedSite], numel: int) -> float:
-    """The duration of a data-parallel step: the computation, then a ring all-reduce in bf16."""
-    M = len(sites)
+    """The duration of a data-parallel step: the computation, then a ring all-reduce in bf16.
+
+    With n sites, the ring takes 2 * (n - 1) hops, each with 1 / n of the gradients.
+    """
+    num_sites = len(sites)
     mbit_s = min(min(site.up_mbit_s, site.down_mbit_s) for site in sites)
-    ring_s = 2 * (M - 1) / M * encoded_bytes("bf16", numel) / (mbit_s * MEGABIT_BYTES)
-    latency_s = 2 * (M - 1) * max(site.latency_s for site in sites)
-    return max(site.step_s for site in sites) / M + ring_s + latency_s
+    ring_s = (
+        2 * (num_sites - 1) / num_sites * encoded_bytes("bf16", numel) / (mbit_s * MEGABIT_BYTES)
+    )
+    latency_s = 2 * (num_sites - 1) * max(site.latency_s for site in sites)
+    return max(site.step_s for site in sites) / num_sites + ring_s + latency_s

@@ -1,7 +1,8 @@
 """`Task` describes what `atoll.simulate` trains: a model, its optimizer, its data and its loss.
 
 `Loop` is an ordinary PyTorch training loop for a task. Each simulated site runs one, and so does
-`Task.alone`, the baseline on one machine. Nothing in this file knows about sites or merging.
+`Task.alone`, the baseline on one machine. Only `Task.loop` and `Task.accumulation` concern sites:
+`loops.py` reads them to divide the work.
 """
 
 from __future__ import annotations
@@ -88,6 +89,7 @@ class Task:
     a batch, and replaces `loss` and `clipping`."""
 
     def __post_init__(self) -> None:
+        # A dict or tuple can be indexed, but usually by column, as in (inputs, targets).
         if isinstance(self.data, Mapping | tuple) or not hasattr(self.data, "__getitem__"):
             raise SettingsError(
                 f"a task's data is a {type(self.data).__name__}: pass a tensor, a list of samples "
@@ -116,11 +118,13 @@ class Task:
         curve = Curve(steps=[0], seconds=[0.0], scores=[self.score_of(loop.model)])
         with progress_bar("one machine") as show:
             for step in range(1, self.steps + 1):
-                loop.step(loop.next_samples(self.batch_size), progress=(step - 0.5) / self.steps)
+                progress = (step - 0.5) / self.steps  # at the middle of the step
+                loop.step(loop.next_samples(self.batch_size), progress)
                 # With 20 scores, score k is due after k / 20 of the steps.
-                is_score_due = step * num_scores >= len(curve.steps) * self.steps
+                next_score = len(curve.steps)
+                is_score_due = step * num_scores >= next_score * self.steps
                 if is_score_due or step == self.steps:
-                    curve.add(step, step, self.score_of(loop.model))
+                    curve.add(steps=step, seconds=step, score=self.score_of(loop.model))
                 show(step / self.steps)
         return curve
 
@@ -149,6 +153,7 @@ class Task:
 def copy_of(model: nn.Module) -> nn.Module:
     """Copy a model. To save memory, the copy shares the frozen parameters with the original."""
     frozen = {id(tensor): tensor for tensor in model.parameters() if not tensor.requires_grad}
+    # `deepcopy` takes the objects in `memo` for copies that it has already made.
     return copy.deepcopy(model, memo=frozen)
 
 
@@ -164,6 +169,7 @@ class Loop:
         self.optimizers = task.optimizers_of(model)
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         self._base_learning_rates = [(group, group["lr"]) for group in groups]
+        """Each parameter group with its learning rate, before the schedule's factor."""
 
     def next_samples(self, num_samples: int) -> Tensor:
         """The indices for the next batch. An epoch's last incomplete batch is dropped."""

@@ -10,7 +10,8 @@ model is merged one *fragment* at a time, and each merge takes these calls:
     install   the site writes it into its model, which has trained on in the meantime
 
 A fragment's values are one flat tensor: first the parameters, and from `first_buffer` on the
-buffers. `learner` is always a site's name, and `fragment` a fragment's number.
+buffers. `learner` is always a site's name, and `fragment` a fragment's number. A `node` is a site's
+simulated learner, and `node.core.state.run` is what the syncer last told it about the run.
 
 The sites' models stay on their device. Everything else is on the CPU, as in a real run.
 """
@@ -68,10 +69,11 @@ class SiteProcess:
     """The model's parameters and buffers, by name."""
     progress: float = 0.0
     """The site's estimate of the run's progress, from 0 to 1."""
-    budget: int = 0
+    run_length: int = 0
     """The run's length when `progress` was computed."""
     metrics: dict[str, float] = field(default_factory=dict)
-    bases: dict[int, Tensor] = field(default_factory=dict)
+    """What the last step has reported, such as the loss."""
+    installed: dict[int, Tensor] = field(default_factory=dict)
     """For each fragment, the shared model's values in the version that was installed last."""
     fetched: dict[tuple[int, int], Tensor] = field(default_factory=dict)
     """Downloads that aren't installed yet, by fragment and version."""
@@ -100,15 +102,16 @@ class RunTensors(Payload):
     ) -> None:
         super().__init__()
         self._task = task
-        self._first = first
+        self._first_model = first
         self._sites = sites
         self._settings = settings
         self.layout = Layout.from_module(first, settings.protocol.P)
+        """How the model is split into P fragments."""
         # As in a real run, the defaults depend on whether the model is new or already trained.
         trained_tensors = varied_among(tensors_of(first))
         self._model_kind = self._classify_model(trained_tensors)
-        training = kind_of_training(self._model_kind, task.optimizers_of(first), plan=None)
-        self.merging = settings.merging(self.layout, trained_tensors, training)
+        training_kind = kind_of_training(self._model_kind, task.optimizers_of(first), plan=None)
+        self.merging = settings.merging(self.layout, trained_tensors, training_kind)
         """The merge rule and the outer optimizer that Atoll has chosen."""
         self.script = SCRIPTS[task.loop](task, settings)
         """Determines which samples each site trains on."""
@@ -122,15 +125,15 @@ class RunTensors(Payload):
         self._uploads: dict[str, Tensor] = {}
         """The pseudo-gradients that wait to be merged, by their ID."""
         self._previous_values: dict[int, Tensor] = {}
-        """Each fragment's values before its last merge."""
+        """Each fragment's values before its last merge, for `_falsify_if_dishonest`."""
         self._mergers = self._make_mergers(merge, outer)
 
     def _classify_model(self, trained_tensors: Collection[str]) -> Start:
         """Whether the first model is new, trained, or an adapter on frozen weights."""
         setting = self._settings.run.start
-        num_frozen = num_values(describe(self._first).frozen)
+        num_frozen = num_values(describe(self._first_model).frozen)
         kind, _ = start_of(self.layout, trained_tensors, setting, num_frozen)
-        is_pretrained = setting == "auto" and was_loaded_by_name(self._first)
+        is_pretrained = setting == "auto" and was_loaded_by_name(self._first_model)
         return "trained" if is_pretrained else kind
 
     def _make_mergers(
@@ -152,7 +155,7 @@ class RunTensors(Payload):
 
     def model(self) -> nn.Module:
         """A copy of the shared model, as it is now."""
-        model = copy_of(self._first)
+        model = copy_of(self._first_model)
         tensors = tensors_of(model)
         for fragment, state in self.states.items():
             scatter_(self.layout, fragment, state.published.values, tensors)
@@ -168,7 +171,8 @@ class RunTensors(Payload):
         if own is not None:
             return torch.as_tensor(own)
         order = torch.randperm(len(self._task.data), generator=torch.Generator().manual_seed(0))
-        return order[list(self._sites).index(learner) :: len(self._sites)]
+        site_index = list(self._sites).index(learner)
+        return order[site_index :: len(self._sites)]
 
     def _values_at(self, learner: str, fragment: int) -> Tensor:
         """A fragment's flat values in a site's model."""
@@ -182,7 +186,7 @@ class RunTensors(Payload):
         As in a real run, a hook on each optimizer scales its learning rate as the syncer says.
         """
         node = self.world.learners[learner]
-        model = copy_of(self._first)
+        model = copy_of(self._first_model)
         loop = Loop(self._task, model, self._samples_of(learner))
         self._processes[learner] = SiteProcess(loop, tensors_of(model))
         self.script.start(learner, self._sites[learner], lambda: node.core.state.run)
@@ -203,6 +207,7 @@ class RunTensors(Payload):
         return with_optimizers(plan, self._processes[learner].loop.optimizers, ceiling=math.inf)
 
     def training(self, learner: str) -> str:
+        """The site's kind of training, as a code from `core/scaling.py`."""
         optimizers = self._processes[learner].loop.optimizers
         return kind_of_training(self._model_kind, optimizers, plan=None)
 
@@ -210,15 +215,15 @@ class RunTensors(Payload):
         """Take an optimizer step. Returns its number of samples, which the run counts as tokens."""
         process = self._processes[learner]
         node = self.world.learners[learner]
-        last_step = self.script.own_steps  # 0 unless the loop ends by itself
-        if last_step and node.step >= last_step:
+        loop_length = self.script.own_steps  # 0 unless the loop ends by itself
+        if loop_length and node.step >= loop_length:
             return 1  # the node keeps stepping while the site leaves, but nothing is trained
         self._update_progress(learner)
         samples = self.script.next_samples(learner, process.loop, self._sites[learner])
-        if last_step:  # the learning rate schedule follows the loop's own steps
-            process.metrics = process.loop.step(samples, progress=(node.step + 0.5) / last_step)
+        if loop_length:  # the learning rate schedule follows the loop's own steps
+            process.metrics = process.loop.step(samples, progress=(node.step + 0.5) / loop_length)
             process.metrics[LEARNING_RATE_METRIC] = rate_of(process.loop.optimizers[0])
-            if node.step + 1 == last_step:
+            if node.step + 1 == loop_length:
                 self.world.clock.after(0.0, node.finish)
         else:
             process.metrics = process.loop.step(samples, process.progress)
@@ -237,17 +242,20 @@ class RunTensors(Payload):
         process = self._processes[learner]
         node = self.world.learners[learner]
         reported = node.core.state.run
-        own_share = max(0, node.step - reported.done_step) * reported.step_share
-        estimate = (reported.done + own_share) / (1 + own_share)
+        # `done` is the run's progress up to this site's step `done_step`. Each later step adds
+        # `step_share` to it. Both are fractions of the run's length, which is `budget`.
+        unreported_share = max(0, node.step - reported.done_step) * reported.step_share
+        estimate = (reported.done + unreported_share) / (1 + unreported_share)
         # Progress only goes back if the run's length has changed.
-        minimum = process.progress if reported.budget == process.budget else 0.0
+        minimum = process.progress if reported.budget == process.run_length else 0.0
         process.progress = max(minimum, estimate)
-        process.budget = reported.budget
+        process.run_length = reported.budget
 
     def metrics(self, learner: str) -> dict[str, float]:
         return self._processes[learner].metrics
 
     def received(self, learner: str) -> Received:
+        """What the site's loop has observed about the batches that its model received."""
         return self.script.received(learner)
 
     # ------------------------------------------------------------ a site's share of a merge
@@ -255,9 +263,10 @@ class RunTensors(Payload):
     def cut(self, learner: str, fragment: int, number: int) -> None:
         """Compute pseudo-gradient `number`, with the rounding that its compression causes."""
         process = self._processes[learner]
+        # On a slow link, the syncer may have asked for a codec with fewer bits.
         coding = self.world.learners[learner].core.state.holdings[fragment].cut_coding
         codec = codec_of(coding, self._settings.uplink)
-        change = self._values_at(learner, fragment) - process.bases[fragment]
+        change = self._values_at(learner, fragment) - process.installed[fragment]
         num_params = self.layout.fragments[fragment].first_buffer  # buffers aren't compressed
         try:
             change[:num_params] = decode(codec, encode(codec, change[:num_params]), num_params)
@@ -274,7 +283,7 @@ class RunTensors(Payload):
         sent = self._falsify_if_dishonest(learner, fragment, sent)
         num_params = self.layout.fragments[fragment].first_buffer
         # Buffers are sent as their values, not as a difference.
-        sent[num_params:] += process.bases[fragment][num_params:]
+        sent[num_params:] += process.installed[fragment][num_params:]
         self._uploads[str(pseudo_gradient.id)] = sent
         return b""
 
@@ -308,13 +317,14 @@ class RunTensors(Payload):
         published = process.fetched.pop((fragment, order.version))
         values = published.clone()
         if order.rule == "keep":
-            unmerged = self._values_at(learner, fragment) - process.bases[fragment]
+            unmerged = self._values_at(learner, fragment) - process.installed[fragment]
             if order.scale:  # 0 if the version contains no pseudo-gradient of this site
-                unmerged -= order.scale * process.pseudo_gradients[order.merged_number]
+                merged_work = process.pseudo_gradients[order.merged_number]
+                unmerged -= order.scale * merged_work
             num_params = self.layout.fragments[fragment].first_buffer
             values[:num_params] += unmerged[:num_params]
         scatter_(self.layout, fragment, values, process.tensors)
-        process.bases[fragment] = published
+        process.installed[fragment] = published
 
     def forget(self, learner: str, fragment: int, number: int) -> None:
         self._processes[learner].pseudo_gradients.pop(number, None)
@@ -322,11 +332,16 @@ class RunTensors(Payload):
     # ------------------------------------------------------------ the syncer
 
     def initial(self, learner: str, fragment: int) -> str:
+        """Make a site's values version 0 of a fragment. Returns a label in place of a digest."""
         self.states[fragment] = self._mergers[fragment].initial(self._values_at(learner, fragment))
         return super().initial(learner, fragment)
 
     def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
-        """Merge the uploads that `order.terms` lists with their weights. `bodies` isn't needed."""
+        """Merge the uploads that `order.terms` lists with their weights.
+
+        `bodies` isn't needed, because `upload` has kept the tensors. Returns a label in place
+        of the new version's digest.
+        """
         steps_per_round = self._settings.protocol.interval_steps(order.version - 1)
         has_data_shares = bool(order.leads)  # only set if the sites have different datasets
         pseudo_gradients = [

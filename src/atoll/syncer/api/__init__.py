@@ -5,6 +5,8 @@
     through a bucket   mailbox.py ────────────────────► reception.py, handlers.py, transfers.py
     a merger's tiles   tile_gate.py
 
+`handlers.py` includes the endpoints of `model_handlers.py`.
+
 All routes check the same *passes* (the access credentials in invites) and limits (`commands.py`).
 The first two then call the same functions.
 """

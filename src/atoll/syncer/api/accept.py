@@ -2,10 +2,13 @@
 
 Anybody can open a connection, so connections are limited in number and lifetime until they present
 a *pass*, the access credential in an invite. Until then, a connection is called *new*.
-`authorize.py` checks the pass, and decides how much of a request is read.
+A *stranger* is an address that has never presented a pass. The life of a connection:
 
-Tensors travel as *tiles* (chunks of a fragment) on separate connections, in numbered *lanes*. Such
-a connection names its lane in its first packet, and is handed to that lane's merger unread.
+    accepted    `try_add` counts it as new. It is closed at once if its address has too many.
+    routed      If it carries tensors (`lanes.py`), it is *handed* to a merger, the worker that
+                receives and serves them. Otherwise it goes to the HTTP server.
+    admitted    It has shown a valid pass, and no longer counts: `admit` or `admit_handed`.
+    timed out   Or it is still new `HEAD_S` after it was routed: `_close_if_new`.
 """
 
 from __future__ import annotations
@@ -13,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import re
 import resource
 import socket
 import ssl
@@ -26,27 +28,24 @@ from typing import Any
 from weakref import WeakSet
 
 from aiohttp import web
-from aiohttp.http_exceptions import HttpProcessingError
 
-from atoll.common.protocol.constants import LANE
-from atoll.core.backoff import next_pause_s
+from atoll.syncer.api.lanes import lane_of
 from atoll.threads import log_crash, start_task
 from atoll.throttle import Throttle
 
 log = logging.getLogger("atoll.syncer")
 
 HANDSHAKE_S = 10.0
+"""How long to wait for a connection's first message, and then for its TLS handshake."""
 HEAD_S = 10.0
 """How long a new connection may take to show a pass."""
-IDLE_S = 30.0
-"""An idle connection is closed after this long. Clients reconnect when they need to."""
 MAX_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
 MAX_NEW_IN_ALL = 16384
 """The limit on new connections from all addresses. Each may fill buffers of about 1 MB."""
 MAX_NEW_FOR_STRANGERS = 256
-"""Replaces `MAX_NEW_IN_ALL` for *strangers*: addresses that have never shown a pass. Each
-connection costs a TLS handshake on the control thread, and this limit allows about 25 a second.
+"""Replaces `MAX_NEW_IN_ALL` for strangers. Each connection costs a TLS handshake on the thread that
+makes the syncer's decisions, and this limit allows about 25 a second (256 per `HEAD_S`).
 With more than 64 addresses, `MIN_NEW_PER_STRANGER` raises the limit.
 """
 MIN_NEW_PER_STRANGER = 4
@@ -58,24 +57,12 @@ connect during a flood.
 MAX_KNOWN_HOSTS = 4096
 """How many addresses with a pass are remembered. With IPv6, one guest may have any number."""
 LOG_AGAIN_S = 60.0
-PAUSE_S = 0.1
+ACCEPT_RETRY_S = 0.1
 """How long to wait when the process has no file descriptors left."""
 BACKLOG = 512
 ACCEPTS_PER_TURN = 32
 """How many waiting connections to take in one turn of the event loop. With only one, a busy loop
 falls behind a flood, and learners wait in the backlog behind connections that will be refused."""
-HEAD_BYTES = 16 << 10
-"""The size limit for the request line and headers."""
-MAX_HELD_BYTES = 4 << 20
-"""The limit on unparsed bytes per connection. It is several times what one read can return."""
-PEEK_BYTES = 2048
-TLS_HANDSHAKE = 22
-"""The first byte of a TLS connection."""
-_LANE_NAME = LANE.format(lane="([0-9])").encode()
-_LANE_IN_TLS = re.compile(b"\x0d" + _LANE_NAME)
-"""Finds a lane's name in a TLS ClientHello, where a byte with the name's length precedes it."""
-_LANE_IN_HTTP = re.compile(b"\\A[A-Z]+ /" + _LANE_NAME + b"/")
-"""Without TLS, the lane's name is the first part of the first request's path."""
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -83,79 +70,19 @@ def listen(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
-        listener = socket.create_server(found[0][4][:2], family=family, backlog=BACKLOG)
+        address = found[0][4][:2]  # the first result's IP address and port
+        listener = socket.create_server(address, family=family, backlog=BACKLOG)
     except OSError as error:
-        why = str(error.strerror).partition(" (while")[0]
+        why = str(error.strerror).partition(" (while")[0]  # Python appends the address
         is_taken = error.errno == errno.EADDRINUSE
-        known = "If this run's syncer is already running, there is nothing to do. Otherwise stop"
-        fix = f"{known} the other process, or use" if is_taken else "Use"
+        if_ours = "If this run's syncer is already running, there is nothing to do. Otherwise stop"
+        fix = f"{if_ours} the other process, or use" if is_taken else "Use"
         raise OSError(
             f"can't listen on {host} port {port}: {why}. {fix} another address: set it in "
             "[service] before the run starts, or with --host and --port afterwards"
         ) from error
     listener.setblocking(False)
     return listener
-
-
-class MeteredHandler(web.RequestHandler):
-    """Handles one connection, but only parses as many bytes as its quota allows.
-
-    aiohttp parses whatever arrives, on the thread that also makes the syncer's decisions, and
-    before any of our checks run. A body sent in one-byte chunks, or a message sent as empty frames,
-    could keep that thread busy forever. A new connection therefore only gets a quota for the
-    request line and headers. The rest waits until that request has been accepted.
-    """
-
-    quota_bytes = HEAD_BYTES
-    """How many more bytes may be parsed."""
-    _held = b""
-    """Bytes that have arrived, but exceed the quota."""
-
-    def data_received(self, data: bytes) -> None:
-        """Parse what the quota allows, and stop reading if there is more."""
-        if not data:  # aiohttp calls this itself, to resume parsing its buffer
-            return super().data_received(data)
-        data = self._held + data
-        data, self._held = data[: self.quota_bytes], data[self.quota_bytes :]
-        self.quota_bytes -= len(data)
-        if self._held and self.transport is not None:
-            self.transport.pause_reading()
-            if len(self._held) > MAX_HELD_BYTES:  # aiohttp kept resuming despite our pauses
-                self.transport.abort()
-        if data:
-            super().data_received(data)
-        return None
-
-    def set_quota(self, num_bytes: int) -> None:
-        """Allow this many more bytes to be parsed, and parse any that were held back."""
-        self.quota_bytes = num_bytes
-        held, self._held = self._held, b""
-        if held and self.transport is not None:
-            if len(held) <= num_bytes:
-                self.transport.resume_reading()
-            self.data_received(held)
-
-
-class RequestLog(logging.LoggerAdapter[logging.Logger]):
-    """Limits what aiohttp logs about failed requests, because anybody can send bad ones.
-
-    Each kind of error is logged once a minute. Invalid HTTP gets one line, while our own bugs keep
-    their traceback.
-    """
-
-    def __init__(self, logger: logging.Logger) -> None:
-        super().__init__(logger)
-        self._throttle = Throttle(LOG_AGAIN_S)
-
-    def log(self, level: int, msg: object, *args: object, **more: Any) -> None:
-        """Log a message, unless the same kind of error was logged within the last minute."""
-        error = more.get("exc_info")
-        if not self.isEnabledFor(level) or not self._throttle.allows(type(error).__name__):
-            return
-        if isinstance(error, HttpProcessingError | ConnectionError):
-            level, more["exc_info"] = logging.INFO, None
-            msg, args = f"{msg}: malformed or incomplete (%s)", (*args, type(error).__name__)
-        super().log(level, msg, *args, **more)
 
 
 class Connections:
@@ -167,18 +94,19 @@ class Connections:
     """
 
     def __init__(self) -> None:
-        self._max_new = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
-        self._unauthenticated: dict[web.RequestHandler, str] = {}
+        max_open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._max_new_in_all = min(MAX_NEW_IN_ALL, max_open_files // 2)
+        self._new_connections: dict[web.RequestHandler, str] = {}
         """The new connections, each with the address that it comes from. A connection is identified
         by its aiohttp handler (`protocol`), even if it ends up with a merger.
         """
-        self._num_by_host: Counter[str] = Counter()
+        self._num_new_by_host: Counter[str] = Counter()
         """How many new connections each address has."""
         self._known_hosts: dict[str, None] = {}
         """The addresses that have shown a pass, oldest first."""
         self._handed: dict[int, web.RequestHandler] = {}
         """The new connections that were handed to a merger, by connection number."""
-        self._numbers = count(1)
+        self._connection_numbers = count(1)
         self._handshakes: set[asyncio.Task[None]] = set()
         """The tasks that wait for a connection's first bytes, or for its TLS handshake."""
         self._http_sockets = WeakSet[socket.socket]()
@@ -193,15 +121,17 @@ class Connections:
         server: Callable[[], web.RequestHandler],
         hand_over: Callable[[socket.socket, int, int], None],
     ) -> None:
-        """Start accepting. Call it on the event loop that serves the connections. `hand_over` gets
-        each connection for tiles, with its number and its lane.
+        """Start accepting. Call it on the event loop that serves the connections.
+
+        `server()` creates the aiohttp handler for one connection. `hand_over(socket, number, lane)`
+        gives a connection to a merger. `is_new` and `admit_handed` take that number.
         """
         self._hand_over = hand_over
         self._loop = asyncio.get_running_loop()
         self._listener = listener
         self._tls = tls
-        self._server = server
-        self._watch()
+        self._make_protocol = server
+        self._watch_listener()
 
     async def close(self) -> None:
         """Stop accepting, and cancel any handshakes in progress."""
@@ -222,7 +152,9 @@ class Connections:
                 connection.shutdown(socket.SHUT_RDWR)
         await asyncio.sleep(0.01)  # for the loop to close them
 
-    def _watch(self) -> None:
+    # ------------------------------------------------------------ accepting and routing
+
+    def _watch_listener(self) -> None:
         """Wait for connections. We avoid `sock_accept`: cancelling it can lose a connection."""
         if not self._is_closed:
             self._loop.add_reader(self._listener, self._accept)
@@ -237,19 +169,19 @@ class Connections:
                 if self._throttle.allows():
                     log.warning("can't accept connections right now: %s", error)
                 self._loop.remove_reader(self._listener)
-                self._loop.call_later(PAUSE_S, self._watch)
+                self._loop.call_later(ACCEPT_RETRY_S, self._watch_listener)
                 return
             self._serve_or_close(connection, str(address[0]))
 
     def _serve_or_close(self, connection: socket.socket, host: str) -> None:
-        protocol = self._server()
+        protocol = self._make_protocol()
         if not self.try_add(protocol, host):
             if self._throttle.allows("refused"):
                 log.warning(
                     "refusing a connection from %s: %d recent ones, from all addresses, showed no "
                     "pass. If this goes on, let only the run's sites reach this port",
                     host,
-                    len(self._unauthenticated),
+                    len(self._new_connections),
                 )
             connection.close()
             return
@@ -263,8 +195,8 @@ class Connections:
             connection.close()
 
     async def _serve(self, connection: socket.socket, protocol: web.RequestHandler) -> None:
-        """Hand a connection to a merger if it carries tiles, and otherwise to the HTTP server."""
-        number = next(self._numbers)
+        """Hand a connection to a merger if it carries tensors, or else to the HTTP server."""
+        number = next(self._connection_numbers)
         handshake: dict[str, Any] = {}
         if self._tls is not None:
             handshake = {"ssl": self._tls, "ssl_handshake_timeout": HANDSHAKE_S}
@@ -272,7 +204,7 @@ class Connections:
             connection.setblocking(False)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(HANDSHAKE_S):
-                lane = await self._lane_of(connection)
+                lane = await lane_of(connection)
             if lane is None:
                 self._http_sockets.add(connection)
                 await self._loop.connect_accepted_socket(lambda: protocol, connection, **handshake)
@@ -282,55 +214,34 @@ class Connections:
         except (OSError, ssl.SSLError, TimeoutError) as error:
             log.debug("a connection failed in its handshake: %s", error)
             connection.close()
-        finally:
+        finally:  # even a failed connection counts until then (see `_stop_counting`)
             self._loop.call_later(HEAD_S, self._close_if_new, protocol, number)
 
-    async def _lane_of(self, connection: socket.socket) -> int | None:
-        """Peek at a connection's first message, and return its lane. None if it isn't for tiles."""
-        has_bytes = asyncio.Event()
-        pause_s = 0.0
-        self._loop.add_reader(connection.fileno(), has_bytes.set)
-        try:
-            await has_bytes.wait()
-        finally:
-            self._loop.remove_reader(connection.fileno())
-        while first := connection.recv(PEEK_BYTES, socket.MSG_PEEK):
-            if first[0] == TLS_HANDSHAKE:  # a 5-byte header, which ends with the record's length
-                found = _LANE_IN_TLS.search(first)
-                is_whole = len(first) >= 5 + int.from_bytes(first[3:5])
-            else:
-                found = _LANE_IN_HTTP.search(first)
-                is_whole = b"\n" in first
-            if found:
-                return int(found[1])
-            if is_whole or len(first) == PEEK_BYTES:
-                return None
-            pause_s = next_pause_s(pause_s, first_s=0.01)
-            await asyncio.sleep(pause_s)  # the socket stays readable, so it can't wake us
-        raise ConnectionError("it was closed at once")
+    # ------------------------------------------------------------ counting new connections
 
     def try_add(self, protocol: web.RequestHandler, host: str) -> bool:
         """Count a connection as new. Returns False instead if its address has too many already."""
-        if self._num_by_host[host] >= self._max_new_for(host):
+        if self._num_new_by_host[host] >= self._max_new_for(host):
             return False
-        self._num_by_host[host] += 1
-        self._unauthenticated[protocol] = host
+        self._num_new_by_host[host] += 1
+        self._new_connections[protocol] = host
         return True
 
     def _max_new_for(self, host: str) -> int:
         """How many new connections this address may have: its even share of an overall limit.
 
         Say that 8 addresses have new connections. A stranger among them may have 256 / 8 = 32. An
-        address that has shown a pass gets a share of the much larger `_max_new`, up to `MAX_NEW`.
+        address that has shown a pass gets a share of the much larger `_max_new_in_all`, up to
+        `MAX_NEW`.
         """
-        num_hosts = len({*self._num_by_host, host})
-        limit = self._max_new
+        num_hosts = len({*self._num_new_by_host, host})
+        limit = self._max_new_in_all
         if host not in self._known_hosts:
             for_strangers = max(MAX_NEW_FOR_STRANGERS, MIN_NEW_PER_STRANGER * num_hosts)
             limit = min(limit, for_strangers)
         share = limit // num_hosts
         # The total can reach the limit anyway, since earlier addresses got larger shares.
-        if len(self._unauthenticated) >= limit:
+        if len(self._new_connections) >= limit:
             share = min(share, FEW_NEW)
         return max(1, min(MAX_NEW, share))
 
@@ -339,7 +250,7 @@ class Connections:
         connections.
         """
         self._handed.pop(number, None)
-        if protocol in self._unauthenticated:
+        if protocol in self._new_connections:
             self._stop_counting(protocol)
             protocol.force_close()
 
@@ -355,7 +266,7 @@ class Connections:
 
     def admit(self, protocol: web.RequestHandler) -> None:
         """Record that a connection has shown a pass. Its address is then no longer a stranger."""
-        host = self._unauthenticated.get(protocol)
+        host = self._new_connections.get(protocol)
         if host is None:
             return
         self._stop_counting(protocol)
@@ -370,7 +281,7 @@ class Connections:
         A connection that never shows a pass is counted for the full `HEAD_S`, even if it closes
         earlier. That limits the rate of TLS handshakes per address.
         """
-        host = self._unauthenticated.pop(protocol)
-        self._num_by_host[host] -= 1
-        if self._num_by_host[host] == 0:
-            del self._num_by_host[host]
+        host = self._new_connections.pop(protocol)
+        self._num_new_by_host[host] -= 1
+        if self._num_new_by_host[host] == 0:
+            del self._num_new_by_host[host]

@@ -23,8 +23,9 @@ from atoll.common.protocol.passes import ANYBODY, Pass, Role, Secret, issue
 from atoll.common.store import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import Allowance
-from atoll.syncer.api.accept import HEAD_BYTES, Connections, MeteredHandler
+from atoll.syncer.api.accept import Connections
 from atoll.syncer.api.commands import Call, Command, PassChecks, Result, pass_in, price_of
+from atoll.syncer.api.http_limits import HEAD_BYTES, MeteredHandler
 from atoll.syncer.context import Context
 
 HEALTH = "/healthz"

@@ -25,8 +25,8 @@ from atoll.common.protocol.constants import CONTROL, LEARNER_FRAME_BYTES
 from atoll.common.protocol.passes import Pass
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import CHEAP_S, TimeAccount
-from atoll.syncer.api.accept import HEAD_BYTES, MeteredHandler
 from atoll.syncer.api.authorize import ALLOWANCE, PASS, handler_of
+from atoll.syncer.api.http_limits import HEAD_BYTES, MeteredHandler
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.link import GOING_AWAY, REFUSED, Link
 from atoll.threads import log_crash, start_task
