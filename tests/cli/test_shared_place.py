@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.watch import status_line
-from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.store import BucketFailed
 from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.log import OtherRun

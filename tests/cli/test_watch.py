@@ -11,7 +11,7 @@ from rich.console import Console
 
 from atoll.cli.summary import is_over, json_summary
 from atoll.cli.watch import status_line, view
-from atoll.common.observe.dashboard.history import Past
+from atoll.common.observe.dashboard.past import Past
 from atoll.common.observe.status import save_status
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import invite_to, read_invite, write_invite

@@ -14,7 +14,7 @@ import pytest
 
 import forked
 import warm
-from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.protocol.invite import read_invite
 from atoll.common.store.log.reader import read_run
 from atoll.common.store.log.snapshots import Kept

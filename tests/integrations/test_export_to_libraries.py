@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.common.protocol.model_files import model_files_in
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.core.settings import SettingsError
 from atoll.launcher.model.export import write_model
 from atoll.launcher.model.parameters import Parameters

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import Status
 from atoll.common.watcher import fetch_status
 from atoll.launcher.config.ports import free_port

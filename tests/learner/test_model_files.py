@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from torch import nn
 
-from atoll.common.protocol.model_files import model_files_in
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.learner.model_files import files_of
 from atoll.tensors.describe import tensors_of
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.store.log.reader import blobs_of
 from syncer.client import ROOT, RUN, Http, Merger, begun, serving, settings_of, until
 

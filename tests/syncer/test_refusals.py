@@ -18,8 +18,9 @@ from websockets.sync.client import ClientConnection
 from atoll.common.protocol import AccessError, WireError
 from atoll.common.protocol.constants import LEARNER_HEADER, PROTOCOL
 from atoll.common.protocol.frames import encode as frame_of
-from atoll.common.protocol.model_files import BASE, ModelFiles, model_files_in
+from atoll.common.protocol.model_files import BASE, ModelFiles
 from atoll.common.protocol.passes import Role
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.common.store.log.chain import tile_digest
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import LearnerReport, News

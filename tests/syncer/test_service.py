@@ -24,8 +24,8 @@ from atoll.common.links.endpoint import endpoint_of
 from atoll.common.observe.tape.verify import verify
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import invite_to
-from atoll.common.protocol.model_files import model_files_in
 from atoll.common.protocol.passes import Role
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.common.protocol.tls import (
     client_context,
     make_certificate,

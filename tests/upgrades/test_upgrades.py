@@ -25,7 +25,7 @@ import torch
 from safetensors.torch import load_file
 
 from atoll.cli.summary import json_summary
-from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import load_status
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import FORMAT, PROTOCOL, Formatted

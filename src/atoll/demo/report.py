@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from atoll.common.observe.dashboard.history import Point, load_history
+from atoll.common.observe.dashboard.past import Point, load_history
 from atoll.common.observe.held_out import is_ruined
 from atoll.common.observe.tape.read import Tapes
 from atoll.common.observe.tape.verify import LEDGER, verify

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING
 from atoll.common.links import LinkError
 from atoll.common.observe.account import Account, account_in
 from atoll.common.observe.dashboard import SiteOutput, saved
-from atoll.common.observe.dashboard.history import Past
+from atoll.common.observe.dashboard.past import Past
 from atoll.common.observe.status import Status
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.invite import Invite

@@ -24,7 +24,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from atoll.common.observe.dashboard.history import Past, load_history
+from atoll.common.observe.dashboard.past import Past, load_history
 from atoll.common.observe.status import training_in_model
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.interface import Blobs

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import Status
 from atoll.common.watcher import Poll, RefusedHereError, Watcher
 from atoll.core.reasons import ENDED

@@ -21,7 +21,8 @@ from atoll.common.links.endpoint import Endpoint
 from atoll.common.links.transport import decoded
 from atoll.common.protocol import WireError, site
 from atoll.common.protocol.constants import LAYOUT, MODEL_FILES, SETTINGS
-from atoll.common.protocol.model_files import ModelFiles, model_files_in
+from atoll.common.protocol.model_files import ModelFiles
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.core import problems
 from atoll.core.backoff import next_pause_s
 from atoll.core.explain import explain

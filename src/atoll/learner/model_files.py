@@ -25,15 +25,8 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from atoll.common.protocol.model_files import (
-    MAX_FILES,
-    MODEL_FILES_BYTES,
-    Dtype,
-    ModelFiles,
-    is_hub_name,
-    is_sentence_layer,
-    model_files_in,
-)
+from atoll.common.protocol.model_files import MAX_FILES, MODEL_FILES_BYTES, Dtype, ModelFiles
+from atoll.common.protocol.sanitize import is_hub_name, is_sentence_layer, model_files_in
 from atoll.learner.distributed.weights import modules_of
 from atoll.tensors.describe import describe, place_of
 

@@ -1,8 +1,8 @@
 """Consistency checks on the cores' state, which `World` runs after every simulated event.
 
 Each `check_` function returns a description of every violation that it finds, or an empty list.
-`common/observe/tape/checks.py` has further checks, such as `check_learner`, which also apply to
-recordings of real runs. `TrainedSamples` checks that a whole run skips no sample of its dataset.
+`common/observe/tape/` has further checks, in `checks.py` and `learner_checks.py`, which also apply
+to recordings of real runs. `TrainedSamples` checks that a whole run skips no sample of its dataset.
 
 The syncer merges each fragment of the model in *rounds*. It *calls* the fragment, which asks the
 learners for their pseudo-gradients, collects those, and then orders a merge. A pseudo-gradient that

@@ -12,7 +12,8 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.common.protocol import WireError
-from atoll.common.protocol.model_files import ModelFiles, model_files_in
+from atoll.common.protocol.model_files import ModelFiles
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
 from atoll.syncer import Refusal

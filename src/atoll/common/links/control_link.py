@@ -37,8 +37,9 @@ from atoll.core.troubles import SMALL_MTU
 from atoll.threads import new_thread
 
 FIRST_PAUSE_S = 0.2
+"""The pause between cycles through the addresses grows from this to `LONGEST_PAUSE_S`."""
 LONGEST_PAUSE_S = 5.0
-HOP_S = 0.02
+NEXT_ADDRESS_PAUSE_S = 0.02
 """Pause before trying the next address."""
 PING_S = 10.0
 """If a ping isn't answered for this long, the connection is closed. This timeout is divided by the
@@ -68,13 +69,13 @@ class ControlLink:
         self._tell = tell
         self._connect_wanted = threading.Event()
         self._closing = threading.Event()
-        self._newest: deque[str] = deque(maxlen=1)
+        self._unsent_frame: deque[str] = deque(maxlen=1)
         """The frame that waits to be sent. A deque lets two threads share it without a lock."""
         self._has_frame = threading.Event()
         self._connection: ClientConnection | None = None
         """The open connection, if any. Only the receiving thread sets it."""
-        self._silent_since_s = math.inf
-        """When the current connection was made; infinite once a frame has arrived on it."""
+        self._awaiting_first_frame_since_s = math.inf
+        """When the current connection was made. Infinite until then, and after its first frame."""
         self._threads: list[threading.Thread] = []
 
     # ------------------------------------------------------------ called by the driver
@@ -90,15 +91,16 @@ class ControlLink:
 
     def send(self, frame: str) -> None:
         """Send a frame soon. It replaces an earlier one that is still waiting."""
-        self._newest.append(frame)
+        self._unsent_frame.append(frame)
         self._has_frame.set()
 
     def close(self, limit_s: float) -> None:
         """Send any pending frame and disconnect. Each thread gets `limit_s` to exit."""
         self._closing.set()
+        # Wake both threads, so that they notice.
         self._connect_wanted.set()
         self._has_frame.set()
-        for thread in reversed(self._threads):
+        for thread in reversed(self._threads):  # the sender first: it closes the connection
             thread.join(limit_s)
         connection = self._connection
         if connection is not None:
@@ -110,26 +112,28 @@ class ControlLink:
         """The receiving thread: whenever `connect` is called, connect and receive until the link is
         lost.
         """
-        destination, addresses = self.endpoint.where, self.endpoint.addresses
+        addresses = self.endpoint.addresses
+        destination = self.endpoint.where  # which of them is in use; shared with the transfers
         pause_s = 0.0  # before the next cycle through the addresses
-        num_failed = 0
+        num_failed = 0  # attempts since the last connection
         while True:
             self._connect_wanted.wait()
             is_new_cycle = num_failed % len(addresses) == 0
-            wait_s = pause_s if is_new_cycle else HOP_S
-            if self._closing.wait(wait_s * random.uniform(0.5, 1.5)):
+            wait_s = pause_s if is_new_cycle else NEXT_ADDRESS_PAUSE_S
+            jitter = random.uniform(0.5, 1.5)
+            if self._closing.wait(wait_s * jitter):
                 return
             self._connect_wanted.clear()
             if is_new_cycle:
                 pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
             num_failed += 1  # until this attempt succeeds
             index = destination.index  # `control_lost` moves it on to the next address
-            self._silent_since_s = math.inf
+            self._awaiting_first_frame_since_s = math.inf
             try:
                 with self._open(addresses[index]) as connection:
                     pause_s, num_failed = FIRST_PAUSE_S, 0
                     destination.control_made(index)
-                    self._serve(connection)
+                    self._receive_frames(connection)
             except (OSError, WebSocketException, EOFError) as error:
                 self._report_failure(error, index)
 
@@ -142,28 +146,29 @@ class ControlLink:
             return
         self.endpoint.where.control_lost(index, len(addresses))
         # The syncer is *mute* if TCP connects, but the handshake or the first frame never arrives.
-        got_no_frame = time.monotonic() > self._silent_since_s + PING_S / len(addresses)
+        ping_s = PING_S / len(addresses)
+        got_no_frame = time.monotonic() > self._awaiting_first_frame_since_s + ping_s
         # Only the text of the library's error says which step has timed out.
         got_no_handshake = isinstance(error, TimeoutError) and "handshake" in str(error)
         is_mute = got_no_frame or got_no_handshake
         why = MUTE if is_mute else _reason(error)
         self._tell(ev.LinkDown(f"{addresses[index]}: {why}", is_mute))
 
-    def _serve(self, connection: ClientConnection) -> None:
+    def _receive_frames(self, connection: ClientConnection) -> None:
         """Pass incoming frames to `tell` until the connection is lost."""
-        keep_from_children(connection.socket)
-        ask_for_bbr(connection.socket)
+        keep_from_children(connection.socket)  # a forked process mustn't keep the socket open
+        ask_for_bbr(connection.socket)  # a congestion control that copes with packet loss
         # Have Linux close the connection if our data goes unacknowledged for 1.5 * PING_S. Pings
         # alone aren't enough: a ping stuck behind unsent data never starts its timeout. And the
         # kernel would keep backing off between retransmissions, long after the link is back.
         set_tcp_option(connection.socket, "TCP_USER_TIMEOUT", int(1.5 * PING_S * 1000))  # in ms
         self._connection = connection
-        self._silent_since_s = time.monotonic()
+        self._awaiting_first_frame_since_s = time.monotonic()
         try:
             self._tell(ev.LinkUp())
             while True:
                 self._tell(connection.recv())
-                self._silent_since_s = math.inf
+                self._awaiting_first_frame_since_s = math.inf
         finally:
             self._connection = None
             _drop(connection)
@@ -195,10 +200,10 @@ class ControlLink:
         while not is_last:
             self._has_frame.wait()
             self._has_frame.clear()
-            is_last = self._closing.is_set()
+            is_last = self._closing.is_set()  # checked first, so that the last frame is still sent
             connection = self._connection
             with suppress(IndexError, ConnectionClosed, OSError):  # no frame, or no connection
-                frame = self._newest.pop()
+                frame = self._unsent_frame.pop()
                 if connection is not None:
                     connection.send(frame)
             self._closing.wait(MIN_GAP_S)

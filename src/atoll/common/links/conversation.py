@@ -14,6 +14,13 @@ A `Conversation` has two uses, which share the same letters:
   command, so a lost letter or a new syncer needs no special handling.
 * **The control link** imitates a learner's WebSocket. It is *up* from the first reply after
   `connect`, until the store fails, or the syncer refuses a frame or stays silent.
+
+The link goes through three states, and returns to the first when it goes down (`_hang_up`):
+
+                  `_wants_link`   `_is_up`   entered by       `send`
+    down          False           False                       drops the frame
+    connecting    True            False      `connect`        drops the frame
+    up            True            True       the next reply   schedules a letter
 """
 
 from __future__ import annotations
@@ -62,7 +69,8 @@ from atoll.threads import new_thread
 GAP_S = 1.0
 """How long to delay a letter that only carries a new frame. Buckets charge for every write."""
 REPEAT_S = 2 * ALIVE_S
-"""After this long without a reply, write again: the syncer that read the letter may have died."""
+"""After this long without a reply, write again: the syncer that read the letter may have died.
+A running syncer replies at least every `ALIVE_S`."""
 SILENT_S = 4 * ALIVE_S
 """After this long without a reply, assume that there is no syncer."""
 ENVELOPE_BYTES = 1 << 16
@@ -89,7 +97,7 @@ class Conversation:
         """Gives the file names of this process's letters and replies."""
         self._condition = threading.Condition()
         self._tell = tell
-        self._numbers = itertools.count(1)
+        self._command_numbers = itertools.count(1)
         self._unanswered: dict[int, _PendingCommand] = {}
         """The unanswered commands, by number. Every letter repeats them."""
         self._frame = ""
@@ -101,10 +109,13 @@ class Conversation:
         self._is_up = False
         """Whether a syncer has replied since `connect` was called."""
         self._is_closing = False
+        """Whether `close` has been called."""
         self._write_at_s = math.inf
-        """When the next letter is due."""
+        """When the next letter is scheduled, by the monotonic clock. Infinite if none is."""
         self._silent_since_s = math.inf
-        """When the last reply came, or the first letter was written. Infinite until then."""
+        """Since when a reply has been awaited: the time of the last reply, or of the first letter
+        of this wait. Infinite if no timeout is running.
+        """
         self._store: Blobs | None = None
         self._threads: list[threading.Thread] = []
         self._crash: Exception | None = None
@@ -137,7 +148,9 @@ class Conversation:
                 raise GivenUpError("this site has left")
             if self._crash is not None:
                 raise self._crash
-            asked = Asked(next(self._numbers), request.method, request.path, bytes(request.body))
+            asked = Asked(
+                next(self._command_numbers), request.method, request.path, bytes(request.body)
+            )
             self._unanswered[asked.number] = _PendingCommand(asked, answered)
             self._write_within(0.0)
         try:
@@ -173,7 +186,7 @@ class Conversation:
         until_s = time.monotonic() + limit_s
         for thread in self._threads:
             thread.join(max(0.0, until_s - time.monotonic()))
-        self._fail(LinkBrokenError("this site has left"))
+        self._fail_all(LinkBrokenError("this site has left"))
 
     def _write_within(self, delay_s: float) -> None:
         """Schedule a letter for at most `delay_s` from now. The caller must hold the lock."""
@@ -186,7 +199,7 @@ class Conversation:
         self._condition.notify_all()
 
     @property
-    def _is_waiting(self) -> bool:
+    def _expects_reply(self) -> bool:
         """Whether the process expects a reply: it has an unanswered command or a control link."""
         return self._wants_link or bool(self._unanswered)
 
@@ -194,9 +207,9 @@ class Conversation:
         with self._condition:
             self._crash = error
             self._tell(error)
-            self._fail(error)
+            self._fail_all(error)
 
-    def _fail(self, error: Exception) -> None:
+    def _fail_all(self, error: Exception) -> None:
         """Fail all unanswered commands with this error, and take the control link down."""
         with self._condition:
             failed, self._unanswered = self._unanswered, {}
@@ -213,50 +226,54 @@ class Conversation:
             self._tell(ev.LinkDown(why))
 
     def _store_failed(self, error: StoreError) -> None:
-        self._fail(LinkBrokenError(str(error), retryable=not isinstance(error, OtherRun)))
+        """Fail everything that is pending. Callers may retry, unless the store has another run."""
+        self._fail_all(LinkBrokenError(str(error), retryable=not isinstance(error, OtherRun)))
         with self._condition:  # pause here, because callers retry without a delay
             self._condition.wait_for(lambda: self._is_closing, GAP_S)
 
     # ------------------------------------------------------------ writing
 
     def _write_letters(self) -> None:
-        """The writing thread: write each letter when it is due, up to the last letter."""
-        is_checked = False
+        """The writing thread: sign (`seal`) and write each letter when it is due."""
+        has_checked_run = False
         for number in itertools.count(1):
             letter = self._next_letter()
             name = self.postbox.letter(number)
             try:
                 # If the store now holds another run, that run's syncer can't tell us so, because
                 # it can't sign a reply that we accept. So check for ourselves, once.
-                if not is_checked:
+                if not has_checked_run:
                     check_run(self.store(), self.endpoint.run_id)
-                    is_checked = True
+                    has_checked_run = True
                 self.store().create(name, seal(self.endpoint.pass_, name, letter))
             except StoreError as error:
                 self._store_failed(error)
             if letter.is_last:
                 return
             with self._condition:
-                if self._is_waiting:  # start the timeout only now: a large letter takes a while
+                if self._expects_reply:  # start the timeout only now: a large letter takes a while
                     self._silent_since_s = min(self._silent_since_s, time.monotonic())
 
     def _next_letter(self) -> Letter:
         """Wait until a letter is due, and build it from the current state."""
         with self._condition:
-            wrote_s = time.monotonic()
-            while not self._is_closing and self._due_s(wrote_s) > time.monotonic():
-                self._condition.wait(min(REPEAT_S, self._due_s(wrote_s) - time.monotonic()))
+            last_letter_s = time.monotonic()
+            while not self._is_closing and self._due_s(last_letter_s) > time.monotonic():
+                # The due time may be infinite, which `wait` doesn't accept.
+                self._condition.wait(min(REPEAT_S, self._due_s(last_letter_s) - time.monotonic()))
             if self._is_closing:
                 return Letter(heard=self._last_reply, frame=self._frame, is_last=True)
             self._write_at_s = math.inf
             commands = tuple(pending.command for pending in self._unanswered.values())
+            # A letter has room for `MAX_OPEN` commands. The others wait until some are answered.
             return Letter(heard=self._last_reply, frame=self._frame, asked=commands[:MAX_OPEN])
 
-    def _due_s(self, wrote_s: float) -> float:
+    def _due_s(self, last_letter_s: float) -> float:
         """When to write the next letter: as scheduled, or sooner if a reply is overdue."""
-        if not self._is_waiting:
+        if not self._expects_reply:
             return self._write_at_s
-        return min(self._write_at_s, max(wrote_s, self._silent_since_s) + REPEAT_S)
+        repeat_at_s = max(last_letter_s, self._silent_since_s) + REPEAT_S
+        return min(self._write_at_s, repeat_at_s)
 
     # ------------------------------------------------------------ reading
 
@@ -264,7 +281,7 @@ class Conversation:
         """The reading thread: poll for the next reply, as long as the process expects one."""
         while True:
             with self._condition:
-                self._condition.wait_for(lambda: self._is_waiting or self._is_closing)
+                self._condition.wait_for(lambda: self._expects_reply or self._is_closing)
                 if self._is_closing:
                     return
             name = self.postbox.reply(self._last_reply + 1)
@@ -277,7 +294,7 @@ class Conversation:
                 self._handle_reply(open_letter(self.endpoint.pass_, name, body, Reply))
             elif time.monotonic() > self._silent_since_s + SILENT_S:
                 why = explain(problems.SyncerSilent(SILENT_S), site.audience())
-                self._fail(LinkBrokenError(f"{self.endpoint}: {why}"))
+                self._fail_all(LinkBrokenError(f"{self.endpoint}: {why}"))
             else:
                 time.sleep(self.store().poll_s)
 
@@ -289,7 +306,7 @@ class Conversation:
                 return
             self._deliver_answers(reply.answered)
             self._add_ticket_to_orders(reply.ticket)
-            self._silent_since_s = time.monotonic() if self._is_waiting else math.inf
+            self._silent_since_s = time.monotonic() if self._expects_reply else math.inf
             if self._wants_link:
                 self._update_link(reply)
 

@@ -6,8 +6,9 @@ handles. A *pseudo-gradient* is the change that a learner's training has made to
 
 * An upload writes its tiles, and then sends a *commit* request. The answer lists the tiles that are
   still missing, so an interrupted upload resumes by committing first.
-* A download gets the list of a version's files (a `Chain`), and reads them by name. Usually these
-  are just the *increments*: the changes since the version that the reader has.
+* A download gets the list of a version's files (a `Chain`), and reads them by name. A chain has
+  a *full copy* of some version, and an *increment* with the changes for each later version. Usually
+  the reader only needs the increments since the version that it has.
 
 `Transport` has this logic, including retries. Its subclasses in `over_network.py` and
 `over_store.py` only say where files and requests go.
@@ -114,9 +115,16 @@ class Transport(ABC):
     `tell` is called with whatever the control link receives (see `Control`), and with any exception
     that crashes a transfer thread.
 
-    `upload` and `download` block. They run in the calling thread, on its connection `own`, and
+    `upload` and `download` block. They run in the calling thread, on `caller_connection`, and
     share the work with any free threads of their direction's pool, `up` or `down`. The pools are
     separate because otherwise a large download would leave the uplink idle.
+
+    These methods read, from the lowest level to the highest:
+
+        get        one file
+        reader     the files of one tile
+        fetch      the files of all tiles of a fragment, as an `Update` that isn't applied yet
+        download   the same, but it applies the update and returns the fragment's values
     """
 
     endpoint: Endpoint
@@ -124,6 +132,7 @@ class Transport(ABC):
     max_up_mbit_s: float = 0.0
     """The limit on the upload speed. 0: no limit."""
     num_connections: int = NUM_CONNECTIONS
+    """The number of threads in each pool. Each thread has its own connection."""
     is_served: ClassVar[bool]
     """Whether files come from a merger, which can add up increments for us."""
 
@@ -166,7 +175,11 @@ class Transport(ABC):
         """
 
     def upload(
-        self, own: Connection, upload: TileUpload, wanted: Callable[[], bool], again: bool
+        self,
+        caller_connection: Connection,
+        upload: TileUpload,
+        wanted: Callable[[], bool],
+        again: bool,
     ) -> None:
         """Send all tiles and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
 
@@ -174,44 +187,46 @@ class Transport(ABC):
         `wanted` is called before each tile to check that the upload is still needed.
         """
         # After an interruption, send nothing at first: the commit's answer says what is missing.
-        to_send: Sequence[int] = () if again else range(len(upload.layout.tiles[upload.fragment]))
-        for num_retries in range(TRIES + 1):  # one extra, for an attempt that only commits
+        all_tiles = range(len(upload.layout.tiles[upload.fragment]))
+        to_send: Sequence[int] = () if again else all_tiles
+        for attempt in range(1, TRIES + 2):  # one extra, for an attempt that only commits
             try:
-                self.send_tiles(own, upload, to_send, wanted)
-                to_send = self._commit(own, upload, wanted)
+                self.send_tiles(caller_connection, upload, to_send, wanted)
+                to_send = self._commit(caller_connection, upload, wanted)
                 if not to_send:
                     return
             except LinkBrokenError:
-                if num_retries + 1 >= TRIES:
+                if attempt >= TRIES:
                     raise
                 to_send = ()  # we don't know what has arrived, so begin with a commit
         raise LinkBrokenError("its tiles keep getting lost or damaged on their way")
 
     def send_tiles(
         self,
-        own: Connection,
+        caller_connection: Connection,
         upload: TileUpload,
         numbers: Sequence[int] | None = None,
         wanted: Callable[[], bool] = lambda: True,
     ) -> None:
         """Send these tiles, or all of them, without a commit."""
         layout = upload.layout
+        tiles = layout.tiles[upload.fragment]
 
         def send(connection: Connection, tile: int) -> None:
             _raise_unless(wanted)
-            lane = layout.tiles[upload.fragment][tile].owner(layout.num_lanes)
+            lane = tiles[tile].owner(layout.num_lanes)
             body = upload.body(tile)
 
             def put() -> Body:
                 self.put(connection, upload.place, tile, body, lane)
-                return body
+                return body  # `measure` needs its size
 
-            self.up.measure(put, counts=_shows_speed(layout.tiles[upload.fragment], tile))
+            self.up.measure(put, counts=_shows_speed(tiles, tile))
 
-        self.up.carry(own, in_lane_order(layout, upload.fragment, numbers), send)
+        self.up.carry(caller_connection, in_lane_order(layout, upload.fragment, numbers), send)
 
     def _commit(
-        self, own: Connection, upload: TileUpload, wanted: Callable[[], bool]
+        self, caller_connection: Connection, upload: TileUpload, wanted: Callable[[], bool]
     ) -> Sequence[int]:
         """Commit, and return the tiles that are missing.
 
@@ -221,15 +236,15 @@ class Transport(ABC):
         request = Request("POST", path, upload.commit())
         while True:
             _raise_unless(wanted)
-            answer = decoded(own.ask(request), Committed)
+            answer = decoded(caller_connection.ask(request), Committed)
             if not answer.is_reading:
-                # Ignore tile numbers that this upload doesn't have.
+                # Ignore tile numbers that this upload doesn't have. All its tiles have digests now.
                 return [tile for tile in answer.missing if tile in upload.digests]
-            self.up.note_progress()
+            self.up.note_progress()  # so that the wait doesn't look like a stalled upload
 
     def download(
         self,
-        own: Connection,
+        caller_connection: Connection,
         layout: Layout,
         fragment: int,
         base: Published | None,
@@ -239,18 +254,18 @@ class Transport(ABC):
 
         `base` is the reader's current copy, if any. Unlike `fetch`, this also applies the update.
         """
-        update = self.fetch(own, layout, fragment, base, at_least)
+        update = self.fetch(caller_connection, layout, fragment, base, at_least)
         if base is not None and base.version == update.version:
             return base
-        found = Published.after(update, layout.tiles[fragment], base)
+        newest = Published.after(update, layout.tiles[fragment], base)
         # Only some versions are published with a checksum.
-        if update.checksum not in (None, found.checksums[found.version]):
-            raise BadCopyError(f"version {found.version} has the wrong checksum")
-        return found
+        if update.checksum not in (None, newest.checksums[newest.version]):
+            raise BadCopyError(f"version {newest.version} has the wrong checksum")
+        return newest
 
     def fetch(
         self,
-        own: Connection,
+        caller_connection: Connection,
         layout: Layout,
         fragment: int,
         base: Version | None,
@@ -276,11 +291,11 @@ class Transport(ABC):
             def read(connection: Connection, tile: int) -> None:
                 download.read(self.reader(connection, layout, fragment, tile), tile)
 
-            self.down.carry(own, in_lane_order(layout, fragment), read)
+            self.down.carry(caller_connection, in_lane_order(layout, fragment), read)
             return download.result()
 
         base_version = -1 if base is None else base.version
-        chain = self.chain(own, fragment, base_version, at_least)
+        chain = self.chain(caller_connection, fragment, base_version, at_least)
         try:
             while True:
                 if len(chain.full.tiles) != len(tiles):
@@ -291,7 +306,7 @@ class Transport(ABC):
                     # A file may only be missing because the syncer has written a new full copy
                     # during our download, and deleted the old files. If so, try the new chain.
                     old_full_copy = chain.full.name
-                    chain = self.chain(own, fragment, base_version, NEWEST)
+                    chain = self.chain(caller_connection, fragment, base_version, NEWEST)
                     if chain.full.name == old_full_copy:
                         raise
         except (CopyDiffers, TileDamaged, ValueError) as error:
@@ -340,8 +355,8 @@ def _raise_unless(wanted: Callable[[], bool]) -> None:
 def in_lane_order(layout: Layout, fragment: int, numbers: Sequence[int] | None = None) -> list[int]:
     """Order a fragment's tile numbers (or only `numbers`) so that they alternate between lanes.
 
-    A lane is a group of tiles that one merger process handles. In their natural order, all
-    connections would carry tiles of one matrix, and wait for the same merger.
+    In their natural order, all connections would carry tiles of one matrix, and wait for the same
+    merger. If tiles 0 to 2 are in one lane, and tiles 3 and 4 in another, this gives 0, 3, 1, 4, 2.
     """
     tiles = layout.tiles[fragment]
     if numbers is None:

@@ -41,11 +41,12 @@ STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED, INCOMPLETE, SU
 LATE_INTERVALS = 2
 """The run counts as stopped after this many sync intervals without a merge."""
 SHORTEST_LATE_S = 10.0
+"""The least time without a merge before the run counts as stopped, however short its steps are."""
 MISSED_TURNS = 4
-"""Fragments take turns. A fragment is stuck if it hasn't been merged for more than `LEFT_BEHIND_S`,
+"""Fragments take turns. A fragment is stuck if it hasn't been merged for more than `STUCK_AFTER_S`,
 while another one has been merged this many times.
 """
-LEFT_BEHIND_S = 60.0
+STUCK_AFTER_S = 60.0
 """The least time without a merge before a fragment counts as stuck: twice a first round's limit."""
 
 
@@ -67,17 +68,18 @@ class Health:
     """The last verdict; empty before the first call of `judge`."""
     _since_s: float = 0.0
     """When the run entered `_state`."""
-    _merges: int = 0
+    _num_merges: int = 0
     """The run's number of merges, in the last status."""
-    _merged_s: float = 0.0
+    _last_merge_s: float = 0.0
     """When the last merge was seen or, if there hasn't been one, when merging could begin."""
-    _excused_s: float = 0.0
+    _not_expected_s: float = 0.0
     """The last time that no merge could be expected, such as when no learner was training."""
     _has_merged: bool = False
     """Whether this process has seen a merge."""
-    _last_merges: list[_LastMerge] = field(default_factory=list)
-    """One item for each fragment."""
+    _fragment_merges: list[_LastMerge] = field(default_factory=list)
+    """Each fragment's last merge, by fragment number."""
     _losses: LossWatch = field(default_factory=LossWatch)
+    """Detects a rising loss."""
 
     def judge(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
@@ -91,7 +93,7 @@ class Health:
             "why": "\n".join(explain(problem, self.audience) for problem in found),
             "problems": [problems.encode(problem) for problem in found],
             "for_s": now_s - self._since_s,
-            "last_merge_s": now_s - self._merged_s if self._has_merged else None,
+            "last_merge_s": now_s - self._last_merge_s if self._has_merged else None,
             "progress": status.get("share_trained", 0.0),
             "tokens_per_s": tokens_per_s,
             "left_s": _left_s(status, tokens_per_s) if state in (HEALTHY, DEGRADED) else None,
@@ -103,15 +105,15 @@ class Health:
         # On a slow link, a learner may spend minutes downloading the model before its first step.
         any_training = any(map(_is_training, status.get("learners", {}).values()))
         if status["waiting"] or status.get("pause") or not any_training:
-            self._excused_s = now_s
+            self._not_expected_s = now_s
         could_merge = self._has_merged or any_training
         is_first_status = not self._state
         if is_first_status or status["phase"] not in (TRAINING, FINISHING) or not could_merge:
             # Merging hasn't begun in this process, so don't start the clock yet. Merges from before
             # a restart of the syncer don't count.
-            self._merges, self._merged_s = merges, now_s
-        elif merges > self._merges:
-            self._merges, self._merged_s = merges, now_s
+            self._num_merges, self._last_merge_s = merges, now_s
+        elif merges > self._num_merges:
+            self._num_merges, self._last_merge_s = merges, now_s
             self._has_merged = True
 
     def _find_stuck_fragment(self, now_s: float, status: Status) -> str:
@@ -123,15 +125,15 @@ class Health:
         """
         fragments = status.get("fragments", [])
         versions = [fragment["version"] for fragment in fragments]
-        if not self._last_merges:
-            self._last_merges = [_LastMerge(now_s, versions)] * len(versions)
-        stuck = []
-        for index, last in enumerate(self._last_merges):
+        if not self._fragment_merges:
+            self._fragment_merges = [_LastMerge(now_s, versions)] * len(versions)
+        stuck = []  # each as the time of its last merge, and its number
+        for index, last in enumerate(self._fragment_merges):
             # The most merges that any fragment has had since this fragment's last merge.
             missed = max(new - old for new, old in zip(versions, last.versions, strict=True))
             if versions[index] != last.versions[index]:
-                self._last_merges[index] = _LastMerge(now_s, versions)
-            elif missed >= MISSED_TURNS and now_s - last.seen_s > LEFT_BEHIND_S:
+                self._fragment_merges[index] = _LastMerge(now_s, versions)
+            elif missed >= MISSED_TURNS and now_s - last.seen_s > STUCK_AFTER_S:
                 stuck.append((last.seen_s, index))
         if not stuck:
             return ""
@@ -143,15 +145,10 @@ class Health:
     def _state_of(self, now_s: float, status: Status) -> tuple[str, list[problems.Problem]]:
         """The run's state, and the problems that explain it. The first case that applies wins."""
         phase = status["phase"]
-        # The status has three kinds of bad news: why merging has to wait, what is wrong with some
-        # sites, and why the syncer can't save. The first two may also come as typed problems, which
-        # can be worded for the audience.
-        waiting = _decode_problems([status.get("waiting_problem", "")]) or _as_problems(
-            status["waiting"]
-        )
-        degraded = _decode_problems(status.get("degraded_problems", [])) or _as_problems(
-            status["degraded"]
-        )
+        # The status has three kinds of bad news: why merging has to wait (`waiting`), what is wrong
+        # with some sites (`degraded`), and why the syncer can't save (`trouble`).
+        waiting = _typed_or_text([status.get("waiting_problem", "")], status["waiting"])
+        degraded = _typed_or_text(status.get("degraded_problems", []), status["degraded"])
         trouble = _as_problems(status["trouble"])
         outcome = outcome_in(status)
         if outcome == "suspended":
@@ -163,27 +160,25 @@ class Health:
         if phase == FINISHING:
             return ENDING, waiting
         # Waiting before the first merge, such as for more sites, is part of a normal start.
-        if phase != TRAINING or (waiting and not self._merges):
+        if phase != TRAINING or (waiting and not self._num_merges):
             return STARTING, waiting
-        is_late = now_s - max(self._merged_s, self._excused_s) > self._late_s(status)
+        gap_s = now_s - max(self._last_merge_s, self._not_expected_s)
+        is_late = gap_s > self._allowed_gap_s(status)
         if waiting or is_late:
-            return STOPPED, [
-                *trouble,
-                *(waiting or _as_problems(_describe_delay(status))),
-                *degraded,
-            ]
-        risen = self._losses.warning(status)  # always call this, because it also records the losses
+            cause = waiting or _as_problems(_describe_delay(status))
+            return STOPPED, [*trouble, *cause, *degraded]
+        loss_warning = self._losses.warning(status)  # always call this: it also records the losses
         # Show the syncer's own trouble first, and then at most one symptom.
         symptom = (
             _as_problems(self._find_stuck_fragment(now_s, status))
             or degraded
-            or _as_problems(risen)
+            or _as_problems(loss_warning)
         )
         found = [*trouble, *symptom]
         return (DEGRADED, found) if found else (HEALTHY, _as_problems(status["remark"]))
 
-    def _late_s(self, status: Status) -> float:
-        """How long the run may go without a merge."""
+    def _allowed_gap_s(self, status: Status) -> float:
+        """How long the run may go without a merge: 2 * 100 * 0.5 s for H = 100 and 0.5 s steps."""
         times_s = sorted(
             learner["step_s"] for learner in status["learners"].values() if _is_training(learner)
         )
@@ -209,11 +204,13 @@ def _as_problems(text: str) -> list[problems.Problem]:
     return [problems.SameForAll(text)] if text else []
 
 
-def _decode_problems(encoded: list[str]) -> list[problems.Problem]:
-    return [problem for problem in map(problems.decode, encoded) if problem]
+def _typed_or_text(encoded: list[str], text: str) -> list[problems.Problem]:
+    """The encoded problems, which can be worded for any audience. Without any, the fixed `text`."""
+    return [problem for problem in map(problems.decode, encoded) if problem] or _as_problems(text)
 
 
 def _is_training(learner: LearnerStatus) -> bool:
+    """Whether a learner is taking steps, and has taken enough for its speed to be known."""
     return bool(learner["state"] == LIVE and learner["step"] and learner["step_s"] > 0)
 
 

@@ -31,7 +31,9 @@ class HealthStatus(TypedDict, total=False):
     """A run's health, as `health.py` judges it."""
 
     state: str
+    """One word, such as "healthy". `health.py` lists them."""
     why: str
+    """The reasons for the state, one per line. It may be empty."""
     problems: list[str]
     """The problem behind each line of `why` (`problems.encode`). See `worded_for`."""
     for_s: float
@@ -39,7 +41,9 @@ class HealthStatus(TypedDict, total=False):
     last_merge_s: float | None
     """Seconds since the last merge; None if this syncer hasn't merged yet."""
     progress: float
+    """The fraction of the run's length that is trained, from 0 to 1."""
     tokens_per_s: float
+    """The combined throughput of all learners."""
     left_s: float | None
     """The estimated time until the run ends; None if it is unknown."""
 
@@ -65,14 +69,18 @@ class LearnerStatus(TypedDict, total=False):
     in_place_of: str
     """The name of the site that this learner replaces, if any."""
     state: str
+    """It is "live" if it takes steps, "busy" if it takes none, "away" if it is unreachable."""
     connected: bool
     step: int
+    """How many steps it has taken in this incarnation."""
     tokens: int
+    """How many tokens it has trained in those steps."""
     merged: int
     """How many of its trained `tokens` were merged or dropped, averaged over the fragments."""
     in_model: int
     """How many of its `tokens` have really reached the merged model."""
     step_s: float
+    """How long one of its steps takes."""
     figures: Mapping[str, float]
     """The metrics that the training loop reports, such as `loss`, by name."""
     arrive_s: float
@@ -83,16 +91,19 @@ class LearnerStatus(TypedDict, total=False):
     """Its upload speed during transfers; 0 until measured."""
     down_mbit_s: float
     bytes_in: int
+    """Bytes that the syncer has received from it since it connected. `bytes_out`: sent to it."""
     bytes_out: int
     merged_in: int
     """How many fragments have this learner's work in their newest version."""
     trouble: str
+    """What is wrong with this learner; empty if nothing is."""
 
 
 class Status(CoreStatus, total=False):
     """The status of a whole run: the keys from the syncer's core, plus those of its service."""
 
     version: str
+    """The syncer's version of Atoll."""
     health: HealthStatus
     learners: dict[str, LearnerStatus]
     fragments: list[FragmentStatus]
@@ -101,6 +112,7 @@ class Status(CoreStatus, total=False):
     warnings: list[str]
     """Problems that don't stop the run, such as with the syncer's machine."""
     degraded: str
+    """What is wrong with the run's sites, one problem per line; empty if nothing is."""
     degraded_problems: list[str]
     """The problem behind each line of `degraded` (`problems.encode`)."""
     troubles: dict[str, str]
@@ -116,22 +128,31 @@ class Status(CoreStatus, total=False):
     counts: dict[str, Any]
     """The counters of this syncer process, such as `bytes_in`. They restart with the process."""
     connections: int
+    """How many control connections the syncer has."""
     uploads: dict[str, int]
     """The memory for uploads that wait to be merged, such as `used_bytes`."""
     merging: str
+    """How this run merges, in words; empty until that is decided."""
     merging_why: str
+    """Why it merges in that way."""
     merges_as_new: bool
+    """Whether the model is merged as one that is trained from scratch, not as a fine-tune."""
     training: str
     """The kind of training with which the run began: a code from `core/scaling.py`."""
     entry: int
+    """The number of the last entry in the run's log."""
     notes: list[str]
+    """The latest decisions and refusals that the syncer has logged."""
     events: list[tuple[float, str, str, str]]
     """The dashboard's latest events, each as time, kind, learner and text."""
     now_s: float
+    """The time on the clock of the syncer's core, which stops while no syncer runs."""
     times: dict[str, float]
     """When each phase began."""
     wall_times: dict[str, float]
+    """Maps each time on the core's clock that this status mentions to seconds since 1970."""
     cost: float
+    """What the run has cost so far, in the currency of `price_per_hour`."""
     price_per_hour: float
     account: dict[str, Any]
     """Each site's work and cost: an `Account` (`account.py`) as plain JSON."""
@@ -163,7 +184,8 @@ def outcome_in(status: Status) -> Outcome | None:
     """How the run has ended; None if it hasn't."""
     if "outcome" in status or status.get("phase") != ENDED:
         return status.get("outcome")
-    # A status from Atoll 0.6 has no outcome, so derive it from the merged work.
+    # A status from Atoll 0.6 has no outcome, so derive it from the merged work. The run is
+    # complete if at least the fraction `ENOUGH` of its length was merged.
     merged, length = status.get("merged_steps", 0), status.get("budget_steps", 0)
     if not length:  # the run is counted in tokens
         merged, length = status.get("merged", 0), status.get("budget", 0)
@@ -177,14 +199,13 @@ def training_in_model(status: Status) -> str:
     steps = f"{status['merged_steps']:,}"
     if status["length"] == "unknown":
         return f"{steps} steps of training, and the run's length is unknown"
-    share = f"{math.floor(round(100 * status['share_in_model'], 1))}% of the run's training"
+    percent = math.floor(round(100 * status["share_in_model"], 1))  # 99.7 -> 99, 99.97 -> 100
+    share = f"{percent}% of the run's training"
     if status["length"] == "estimated":
         return f"about {share}: a site has never joined, so the size of its data is an estimate"
-    return (
-        f"{share} ({steps} of {status['budget_steps']:,} steps)"
-        if status["budget_steps"]
-        else share
-    )
+    if not status["budget_steps"]:  # the run is counted in tokens
+        return share
+    return f"{share} ({steps} of {status['budget_steps']:,} steps)"
 
 
 def save_status(blobs: Blobs, status: Status) -> None:

@@ -5,6 +5,7 @@
     limits.py       the allowed size or range of each field in a control message
     letters.py      the same messages as signed files, for learners that only share a bucket
     model_files.py  a model's configuration and tokenizer
+    sanitize.py     removes code and paths from those files
     records.py      the cores' events, effects and states as bytes, for tapes and snapshots
     passes.py       access credentials, which say who may do what in a run
     invite.py       a pass, with the syncer's address (`addresses.py`) and certificate (`tls.py`)

@@ -26,15 +26,22 @@ from atoll.common.protocol import AccessError
 SECRET_BYTES = 32
 MASK = "********"
 ANYBODY = "*"
-_LABEL = "atoll pass 1: "
+_SEAL_PREFIX = "atoll pass 1: "
+"""Precedes the text of a seal, so that no other HMAC with the run's secret can serve as one."""
 _WATCH_ONLY = "looks"
 """The word that is added to the text of a watch-only pass."""
 _SCHEME = "Bearer "
 _SECRET = re.compile(r"^[A-Za-z0-9_-]{43}\Z")
 _NAME = re.compile(r"^[A-Za-z0-9_*-]{1,64}\Z")
 _PASS = re.compile(
-    r"^([A-Za-z0-9_*-]{1,64})\.(observer|learner|trusted|operator)\.([0-9]{1,15})\.([0-9]{1,12})"
-    r"\.([0-9]{1,12})\.([0-9]{1,6})(\.looks)?\.([0-9a-f]{64})\Z"
+    r"^([A-Za-z0-9_*-]{1,64})"  # name
+    r"\.(observer|learner|trusted|operator)"  # role
+    r"\.([0-9]{1,15})"  # issued_ms
+    r"\.([0-9]{1,12})"  # ends
+    r"\.([0-9]{1,12})"  # tokens
+    r"\.([0-9]{1,6})"  # learners
+    r"(\.looks)?"  # is_watch_only
+    r"\.([0-9a-f]{64})\Z"  # seal
 )
 
 
@@ -80,30 +87,32 @@ def new_secret() -> Secret:
 
 def run_id(secret: Secret) -> str:
     """An ID that distinguishes runs with the same name. It reveals nothing about the secret."""
-    return _seal(secret.reveal(), "atoll run")[:16]
+    return _hmac(secret.reveal(), "atoll run")[:16]
 
 
 def checksum_key(secret: Secret) -> str:
     """The key with which trusted sites compute the checksums of their batches."""
-    return _seal(secret.reveal(), "atoll checksums")
+    return _hmac(secret.reveal(), "atoll checksums")
 
 
 @dataclass(frozen=True)
 class Pass:
-    """A pass for one learner, or for all whose names match a pattern such as `gpu-*`.
-
-    `ends` is when it expires, in seconds since 1970 (0: never). `tokens` limits the tokens per step
-    (0: the run's usual amount), because work with more tokens has more weight. `learners` limits
-    how many learners may use it at the same time (0: no limit).
-    """
+    """A pass for one learner, or for all whose names match a pattern such as `gpu-*`."""
 
     name: str
+    """The learner's name, in which `*` matches anything."""
     role: Role
     issued_ms: int
+    """When it was issued, in milliseconds since 1970."""
     ends: int
+    """When it expires, in seconds since 1970. 0: never."""
     tokens: int
+    """Limits the tokens per step, because more tokens have more weight. 0: the run's usual amount.
+    """
     learners: int
+    """How many learners may use it at the same time. 0: no limit."""
     seal: str = field(repr=False)
+    """The HMAC that proves that the pass is genuine, in hexadecimal."""
     is_watch_only: bool = False
     """Whether the pass only allows watching, regardless of the role."""
 
@@ -129,7 +138,7 @@ class Pass:
         """A pass that only allows watching, and can be given to others."""
         if self.is_watch_only:
             return self
-        return replace(self, is_watch_only=True, seal=_seal(self.seal, _WATCH_ONLY))
+        return replace(self, is_watch_only=True, seal=_hmac(self.seal, _WATCH_ONLY))
 
     @property
     def claim(self) -> str:
@@ -167,8 +176,8 @@ def issue(
             f"{name!r} can't be a site's name: use 1 to 64 letters, digits, - and _, "
             "and * as a wildcard"
         )
-    unsealed = Pass(name, role, int(1000 * time.time()), ends, tokens, learners, "")
-    return replace(unsealed, seal=_seal(secret.reveal(), _LABEL + _signed_fields(unsealed)))
+    unsealed = Pass(name, role, int(1000 * time.time()), ends, tokens, learners, seal="")
+    return replace(unsealed, seal=_hmac(secret.reveal(), _SEAL_PREFIX + _signed_fields(unsealed)))
 
 
 def read_pass(text: str) -> Pass:
@@ -190,8 +199,8 @@ def claimed(claim: str, secret: Secret) -> Pass | None:
     if not _PASS.match(with_dummy_seal):
         return None
     found = read_pass(with_dummy_seal)
-    seal = _seal(secret.reveal(), _LABEL + _signed_fields(found))
-    return replace(found, seal=_seal(seal, _WATCH_ONLY) if found.is_watch_only else seal)
+    seal = _hmac(secret.reveal(), _SEAL_PREFIX + _signed_fields(found))
+    return replace(found, seal=_hmac(seal, _WATCH_ONLY) if found.is_watch_only else seal)
 
 
 def presented(header: str, secret: Secret) -> Pass | None:
@@ -210,5 +219,5 @@ def _signed_fields(pass_: Pass) -> str:
     return ".".join(map(str, (pass_.name, pass_.role.name.lower(), *numbers)))
 
 
-def _seal(key: str, text: str) -> str:
+def _hmac(key: str, text: str) -> str:
     return hmac.new(key.encode(), text.encode(), "sha256").hexdigest()

@@ -129,7 +129,9 @@ SECOND_TRAINING = (
 )
 
 _has_left = threading.Event()
-_leaving_times_s: list[Callable[[], float]] = []
+"""Set once this process's learner has left the run, so that the stop signal no longer applies."""
+_leaving_estimators: list[Callable[[], float]] = []
+"""The function from the last call of `allow_for_leaving`, if any. Never more than one."""
 
 
 class SiteEvent(NamedTuple):
@@ -144,9 +146,9 @@ class SiteEvent(NamedTuple):
         """The outcome that `report` has written; None if this event is of another kind."""
         if self.kind != "outcome":
             return None
-        name, fields = json.loads(self.text)
-        kinds = {kind.__name__: kind for kind in get_args(SiteOutcome)}
-        outcome: SiteOutcome = kinds[name](**fields)
+        class_name, fields = json.loads(self.text)  # as encoded by `text_of`
+        classes = {cls.__name__: cls for cls in get_args(SiteOutcome)}
+        outcome: SiteOutcome = classes[class_name](**fields)
         return outcome
 
 
@@ -161,7 +163,11 @@ def is_under_up() -> bool:
 
 
 def audience() -> Audience:
-    """Who reads this process's messages. `atoll up` tells both its sites and its syncer."""
+    """Who reads this process's messages, so that advice can name the right command or option.
+
+    That is a user of `atoll up` (`UP`, for both its sites and its syncer), of `atoll run`
+    (`BY_HAND`), or of the Python API (`PYTHON`).
+    """
     if is_under_up():
         return UP
     return BY_HAND if is_supervised() else PYTHON
@@ -171,12 +177,13 @@ def tell_supervisor(kind: Kind, text: str = "") -> None:
     """Append an event to the events file. Does nothing if this process has no supervisor.
 
     "joining" also starts the thread that makes this process leave when the supervisor stops.
+    After "left", that thread no longer stops the process.
     """
     if not is_supervised():
         return
     if kind == "left":
         _has_left.set()
-        _leaving_times_s.clear()  # the callback would keep the model in memory
+        _leaving_estimators.clear()  # the callback would keep the model in memory
     elif kind == "joining":
         _has_left.clear()
         new_thread("run", _leave_when_told, on_crash=exit_on_crash).start()
@@ -201,7 +208,7 @@ def allow_for_leaving(needed_s: Callable[[], float]) -> None:
     long, or `LEAVE_S` if that is longer.
     """
     if is_supervised():
-        _leaving_times_s[:] = [needed_s]
+        _leaving_estimators[:] = [needed_s]
 
 
 def refuse(why: str) -> NoReturn:
@@ -246,11 +253,12 @@ def _leave_when_told() -> None:
     """
     try:
         with Path(os.environ[EVENTS]).open(encoding="utf-8") as file:
-            fcntl.flock(file, fcntl.LOCK_SH)
+            fcntl.flock(file, fcntl.LOCK_SH)  # blocks while the supervisor holds the lock
     except OSError:  # the command started this process on another machine
         return
     if not _has_left.is_set():
-        limit_s = max([float(os.environ[LEAVE_S]), *(needed_s() for needed_s in _leaving_times_s)])
+        least_s = float(os.environ[LEAVE_S])
+        limit_s = max([least_s, *(estimate_s() for estimate_s in _leaving_estimators)])
         tell_supervisor("needs", str(limit_s))
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(limit_s)

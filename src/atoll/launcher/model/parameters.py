@@ -27,7 +27,7 @@ from torch import Tensor
 
 from atoll.common.links import LinkError, RefusedError
 from atoll.common.links.endpoint import endpoint_of
-from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import UNKNOWN_SHARE, training_in_model
 from atoll.common.protocol.invite import Invite
 from atoll.common.protocol.model_files import ModelFiles

@@ -21,7 +21,7 @@ import torch
 from safetensors import safe_open
 from torch import Tensor
 
-from atoll.common.protocol.model_files import model_files_in
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.launcher.model.parameters import LazyTensors, NotPublishedError, Parameters
 from atoll.learner.distributed.division import Box, Division, Placed
 from atoll.learner.distributed.saved_shard import (

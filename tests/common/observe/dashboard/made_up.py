@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
-from atoll.common.observe.dashboard.history import History, Past
+from atoll.common.observe.dashboard.history import History
+from atoll.common.observe.dashboard.past import Past
 from atoll.common.store.folder import FolderBlobs
 
 STEP_TOKENS = 4096

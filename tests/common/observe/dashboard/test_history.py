@@ -7,12 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from atoll.common.observe.dashboard.history import (
-    MAX_POINTS,
-    RECENT_POINTS,
-    History,
-    load_history,
-)
+from atoll.common.observe.dashboard.history import History
+from atoll.common.observe.dashboard.past import load_history
+from atoll.common.observe.dashboard.points import MAX_POINTS, RECENT_POINTS
 from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.log import documents
 from common.observe.dashboard.made_up import STEP_TOKENS, history_of, statuses, ticking

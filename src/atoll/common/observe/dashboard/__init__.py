@@ -1,7 +1,7 @@
 """A run's web dashboard: a single HTML document with its scripts and styles inlined.
 
 `document` combines `dashboard.html`, `dashboard.css`, `dashboard.js` and the chart library uPlot.
-The syncer serves the result, which then requests the run's data (`history.py`). `saved` embeds the
+The syncer serves the result, which then requests the run's data (`past.py`). `saved` embeds the
 data instead, for `atoll watch --save` and `atoll down`.
 
 The Content-Security-Policy allows only these scripts, and requests to the dashboard's own server.
@@ -19,7 +19,7 @@ from importlib import resources
 
 import msgspec
 
-from atoll.common.observe.dashboard.history import Past
+from atoll.common.observe.dashboard.past import Past
 
 _LINK = re.compile(r'<link rel="stylesheet" href="(.+?)">')
 _SCRIPT = re.compile(r'<script( type="module")? src="(.+?)"></script>')

@@ -11,9 +11,9 @@ learner's.
 
 The model is split into *fragments*. A learner uploads *pseudo-gradients*: the change that a range
 of its tokens has made to one fragment. The syncer's core *orders* a merge of several of these
-(`fx.Merge`), and the fragment's next version counts once it is on disk (`ev.Merged`). `fx` has the
-cores' effects (decisions), `ev` their events, and `msg` the messages between them. A *party* is the
-syncer or a learner.
+(`fx.Merge`, with one *term* for each), and the fragment's next version counts once it is on disk
+(`ev.Merged`). `fx` has the cores' effects (decisions), `ev` their events, and `msg` the messages
+between them. A *party* is the syncer or a learner.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.learner.state import INSTALLED, OVER, READING, LearnerState
 from atoll.core.method.state import Fragment
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.state import SyncerState
@@ -52,18 +51,20 @@ UploadKey = tuple[PseudoGradientId, int]
 
 @dataclass(slots=True)
 class Checks:
-    """Call `handle` with everything that happens. `wrong` lists violations, each with its rule."""
+    """Call `handle` with everything that happens, and then read `wrong`."""
 
     settings: ProtocolSettings
     wrong: list[tuple[str, str]] = field(default_factory=list)
+    """The violations that were found, each as the name of its rule and a description."""
     num_checked: Counter[str] = field(default_factory=Counter)
     """How often each rule was checked."""
     has_gaps: bool = False
     """Whether part of the syncer's recording is missing, so learners may mention versions it lacks.
     """
     versions: dict[int, int] = field(default_factory=dict)
-    """The newest version of each fragment that is on disk."""
+    """The newest version of each fragment that is on disk. A missing entry counts as -1."""
     num_merges: int = 0
+    """How many versions were saved, including each fragment's initial weights."""
     merged_in: dict[UploadKey, int] = field(default_factory=dict)
     """The version that a pseudo-gradient went into."""
     merged_up_to: dict[tuple[str, int, int], int] = field(default_factory=dict)
@@ -95,7 +96,7 @@ class Checks:
                 self._on_recovered(event)
             case ev.Restarted():
                 self._check_restart(party, event.epoch, core)
-            case msg.News():
+            case msg.News():  # a learner has received the syncer's list of newest versions
                 self._check_news(party, event)
         # A learner that quits forgets all its pseudo-gradients, without knowing their fate.
         is_over = any(isinstance(effect, fx.Over) for effect in effects)
@@ -105,12 +106,13 @@ class Checks:
                     self._check_order(effect)
                 case fx.Upload():
                     self._check_description(effect.pseudo_gradient)
-                case fx.Send():
+                case fx.Send():  # the syncer sends that list
                     self._check_news(party, effect.message)
-                case fx.Forget() if not is_over:
+                case fx.Forget() if not is_over:  # a learner is done with a pseudo-gradient
                     self._check_fate(effect)
 
     def _check(self, rule: str, holds: bool, text: str) -> None:
+        """Count a check of `rule`. Unless it `holds`, record a violation described by `text`."""
         self.num_checked[rule] += 1
         if not holds:
             self.wrong.append((rule, text))
@@ -134,16 +136,19 @@ class Checks:
         """Note a merge that was read back from the log. A killed syncer may not have it on tape."""
         merge = event.merge
         fragment, version = merge.fragment, merge.version
-        known = self.versions.get(fragment, -1)
-        if version > known + 1:  # the merges in between are on no tape
+        saved = self.versions.get(fragment, -1)
+        if version > saved + 1:  # the merges in between are on no tape
             self.has_gaps = True
             self.versions[fragment] = version - 1
-        if self._orders.get((fragment, version), merge) != merge:
+        order = self._orders.get((fragment, version))
+        if order is not None and order != merge:
             del self._orders[fragment, version]  # superseded by an attempt that isn't on tape
-        if version > known:
+        if version > saved:
             self._on_saved(fragment, version, event.digest)
         self._check_digest(fragment, version, event.digest)
-        for pseudo_gradient in (term.pseudo_gradient for term in merge.terms):
+        # Record the merge's inputs without checking them: the tape may have had this merge already.
+        for term in merge.terms:
+            pseudo_gradient = term.pseudo_gradient
             self.merged_in.setdefault((pseudo_gradient.id, fragment), version)
             sender = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation, fragment)
             self.merged_up_to[sender] = max(
@@ -158,12 +163,12 @@ class Checks:
         if core is None:
             return
         for fragment in getattr(core.state, "fragments", ()):  # a learner has none
-            known = self.versions.get(fragment.number, -1)
+            saved = self.versions.get(fragment.number, -1)
             text = (
                 f"fragment {fragment.number} came back with version {fragment.version}, "
-                f"but {known} was on disk"
+                f"but {saved} was on disk"
             )
-            self._check("versions_rise_by_one", fragment.version >= known, text)
+            self._check("versions_rise_by_one", fragment.version >= saved, text)
             self._accept_version(fragment)
 
     def _accept_version(self, fragment: Fragment) -> None:
@@ -185,9 +190,11 @@ class Checks:
 
     def _check_digest(self, fragment: int, version: int, digest: str) -> None:
         """Check that a version has the same digest wherever it is mentioned."""
-        known = self._digests.setdefault((fragment, version), digest)
-        text = f"version {version} of fragment {fragment} has two digests: {known} and {digest}"
-        self._check("one_digest_per_version", known == digest, text)
+        first_seen = self._digests.setdefault((fragment, version), digest)
+        text = (
+            f"version {version} of fragment {fragment} has two digests: {first_seen} and {digest}"
+        )
+        self._check("one_digest_per_version", first_seen == digest, text)
 
     # ------------------------------------------------------------ pseudo-gradients
 
@@ -205,28 +212,30 @@ class Checks:
     def _check_merged_once(self, pseudo_gradient: PseudoGradient, version: int) -> None:
         """Check that a merged pseudo-gradient wasn't merged or dropped before, even in part."""
         id, fragment = pseudo_gradient.id, pseudo_gradient.fragment
-        first = pseudo_gradient.first_token
+        first_token = pseudo_gradient.first_token
         key = (id, fragment)
         sender = (id.learner, id.incarnation, fragment)
-        known = self.merged_in.setdefault(key, version)  # the first version that it went into
-        end = self.merged_up_to.get(sender, 0)
-        text = f"{id} is in versions {known} and {version} of fragment {fragment}"
-        self._check("counted_once", known == version, text)
-        text = f"{id} starts at token {first}, but fragment {fragment} already "
-        text += f"has all tokens up to {end}"
-        # If the check above has failed, don't report the same mistake again.
-        self._check("counted_once", known != version or first >= end, text)
-        self.merged_up_to[sender] = max(end, pseudo_gradient.end_token)
-        code = self._dropped.get(key, "")
-        self._check("both_sides_agree", not code, f"{id} is merged, but was dropped as {code}")
+        first_version = self.merged_in.setdefault(key, version)
+        merged_up_to = self.merged_up_to.get(sender, 0)
+        text = f"{id} is in versions {first_version} and {version} of fragment {fragment}"
+        self._check("counted_once", first_version == version, text)
+        text = f"{id} starts at token {first_token}, but fragment {fragment} already "
+        text += f"has all tokens up to {merged_up_to}"
+        is_reported = first_version != version  # by the check above
+        self._check("counted_once", is_reported or first_token >= merged_up_to, text)
+        self.merged_up_to[sender] = max(merged_up_to, pseudo_gradient.end_token)
+        drop_reason = self._dropped.get(key, "")
+        self._check(
+            "both_sides_agree", not drop_reason, f"{id} is merged, but was dropped as {drop_reason}"
+        )
 
     def _check_description(self, pseudo_gradient: PseudoGradient) -> None:
         """Check that the learner and the syncer describe a pseudo-gradient in the same way."""
-        known = self._pseudo_gradients.setdefault(
+        first_seen = self._pseudo_gradients.setdefault(
             (pseudo_gradient.id, pseudo_gradient.fragment), pseudo_gradient
         )
-        text = f"{pseudo_gradient.id} was described as {known}, and as {pseudo_gradient}"
-        self._check("both_sides_agree", known == pseudo_gradient, text)
+        text = f"{pseudo_gradient.id} was described as {first_seen}, and as {pseudo_gradient}"
+        self._check("both_sides_agree", first_seen == pseudo_gradient, text)
 
     def _check_fate(self, forget: fx.Forget) -> None:
         """Check that a learner's belief about a pseudo-gradient, merged or dropped, is true."""
@@ -239,34 +248,3 @@ class Checks:
             self._dropped[key] = code
             text = f"{forget.id} is in version {version}, but was dropped as {code}"
             self._check("both_sides_agree", version is None, text)
-
-
-def check_learner(state: LearnerState) -> list[str]:
-    """List the inconsistencies in a learner's state: in its tokens, versions and queues.
-
-    The state has a `holding` for each fragment, with the installed version (`base`), the newest
-    announced version (`latest`), and a `ledger` that accounts for every trained token. A *cut*
-    computes a pseudo-gradient, at the boundary between two training steps.
-    """
-    wrong: list[str] = []
-    num_cuts = 0
-    for holding in state.holdings:
-        off = holding.ledger.balance(state.tokens) if state.phase != OVER else 0
-        if off:
-            wrong.append(f"the ledger of fragment {holding.number} is off by {off} tokens")
-        # `origin` is the token at which the fragment's unmerged work begins.
-        if holding.ledger.origin > state.tokens:
-            wrong.append(f"fragment {holding.number} counts more tokens than were trained")
-        # A learner may install its own initial weights as version 0 before that is announced.
-        is_own = holding.base == 0 and state.own_weights.status in (READING, INSTALLED)
-        if holding.base > holding.latest and not is_own:
-            wrong.append(f"fragment {holding.number} holds a version that was never announced")
-        if holding.cut is not None:
-            num_cuts += 1
-    if num_cuts > 2:
-        wrong.append(f"{num_cuts} cuts are ordered for one boundary")
-    # At most two uploads are queued, plus those that the syncer wants resent.
-    wanted_again = sum(len(holding.ledger.outstanding) for holding in state.holdings)
-    if state.phase == "training" and len(state.transfers) + num_cuts > 2 + wanted_again:
-        wrong.append(f"{len(state.transfers)} uploads are queued")
-    return wrong

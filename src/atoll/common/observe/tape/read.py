@@ -33,7 +33,7 @@ from atoll.common.protocol.constants import FORMAT, Formatted, written_by_other
 from atoll.common.protocol.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]
-_entry = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])
+_entry_decoder = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])
 """Decodes an entry: the time, the event's class name, the event, and each effect with its name."""
 
 
@@ -58,18 +58,20 @@ class TapedEvent:
 
 @dataclass(frozen=True, slots=True)
 class Tape:
-    """One file. `torn` and `damage` say what is wrong with it, if anything.
-
-    `ended` means that the process closed the file, so nothing is missing after the last entry.
-    """
+    """One file of a party's recording. Its entries stay on disk until `entries` reads them."""
 
     path: Path
     header: Header
     state: Any
+    """The state of the party's core (its state machine) before the first entry."""
     num_entries: int
+    """How many entries come before the first bad frame, if there is one."""
     torn: str = ""
+    """A message if the last frame is incomplete; otherwise empty."""
     damage: str = ""
+    """A message if the file is damaged; otherwise empty."""
     ended: bool = False
+    """Whether the process closed the file, so that nothing is missing after the last entry."""
 
     @property
     def party(self) -> str:
@@ -81,9 +83,9 @@ class Tape:
         payloads = (payload for kind, payload in _frames(self.path) if kind == ENTRY)
         for number, payload in enumerate(islice(payloads, self.num_entries)):
             try:
-                now_s, kind, event, packed = _entry.decode(payload)
-                effects = [unpack(effect_kind, data) for effect_kind, data in packed]
-                entry = TapedEvent(now_s, unpack(kind, event), effects)
+                now_s, event_class, event, packed = _entry_decoder.decode(payload)
+                effects = [unpack(effect_class, data) for effect_class, data in packed]
+                entry = TapedEvent(now_s, unpack(event_class, event), effects)
             except (RecordError, msgspec.MsgspecError) as error:
                 raise TapeError(f"{self.path}, entry {number}: {error}") from error
             yield entry
@@ -91,15 +93,15 @@ class Tape:
 
 @dataclass(frozen=True, slots=True)
 class Tapes:
-    """All tapes in a folder: first the syncer's, then the learners', each in order.
-
-    `missing` says whose oldest files were deleted to save space.
-    """
+    """All tapes in a folder: first the syncer's, then the learners', each in order."""
 
     tapes: list[Tape]
     missing: list[str]
+    """A message for each party whose oldest files were deleted to save space."""
     torn: list[str]
+    """A message for each torn file."""
     damage: list[str]
+    """A message for each damaged file, and for each party with a gap in its file numbers."""
 
     def of_syncer(self) -> Iterator[tuple[float, TapedEvent]]:
         """All of the syncer's entries, each with its time on the machine's monotonic clock."""
@@ -116,21 +118,21 @@ def read_tapes(root: Path) -> Tapes:
     found = Tapes(tapes=[], missing=[], torn=[], damage=[])
     for directory in sorted(path for path in root.iterdir() if path.is_dir()):
         files = tape_files(directory)
-        first = files[0][0] if files else 1
+        numbers = [number for number, _ in files]  # these count from 1
+        paths = [path for _, path in files]
+        first = numbers[0] if numbers else 1
         if first > 1:
-            found.missing.append(
-                f"tapes of {directory.name} before {files[0][1].name} were deleted"
-            )
-        if [number for number, _ in files] != list(range(first, first + len(files))):
+            found.missing.append(f"tapes of {directory.name} before {paths[0].name} were deleted")
+        if numbers != list(range(first, first + len(numbers))):
             found.damage.append(f"a file is missing in {directory}")
-        for _, path in files:
+        for path in paths:
             try:
                 tape = read_tape(path)
             except OtherVersionError:
                 raise
             except TapeError as error:
                 # A process killed right after starting may leave a partial first frame.
-                if path == files[-1][1]:
+                if path == paths[-1]:
                     found.torn.append(str(error))
                 else:
                     found.damage.append(str(error))
@@ -142,7 +144,7 @@ def read_tapes(root: Path) -> Tapes:
                 found.damage.append(tape.damage)
     if not (found.tapes or found.torn or found.damage):
         raise TapeError(f"there are no tapes in {root}: pass a run's folder or its tapes folder")
-    found.tapes.sort(key=lambda tape: tape.header.role == "learner")
+    found.tapes.sort(key=lambda tape: tape.header.role == "learner")  # the syncer's first
     return found
 
 
@@ -163,7 +165,7 @@ def read_tape(path: Path) -> Tape:
     except _BadFrame as error:
         why_no_head = str(error)
         text = f"{path}: {error}, after entry {num_entries}"
-        if error.is_end:
+        if error.is_torn:
             torn = text
         else:
             damage = text
@@ -171,9 +173,9 @@ def read_tape(path: Path) -> Tape:
         raise TapeError(f"{path} has no header and state: {why_no_head}")
     (_, header_bytes), (_, state_bytes) = head
     try:
-        written = msgspec.msgpack.decode(header_bytes, type=Formatted).format
-        if written != FORMAT:  # older cores have decided differently
-            raise OtherVersionError(f"{path} {written_by_other(written)}: use that version")
+        tape_format = msgspec.msgpack.decode(header_bytes, type=Formatted).format
+        if tape_format != FORMAT:  # older cores have decided differently
+            raise OtherVersionError(f"{path} {written_by_other(tape_format)}: use that version")
         header = msgspec.msgpack.decode(header_bytes, type=Header)
         state = unpack(*msgspec.msgpack.decode(state_bytes, type=tuple[str, bytes]))
     except (RecordError, msgspec.MsgspecError) as error:
@@ -184,33 +186,32 @@ def read_tape(path: Path) -> Tape:
 class _BadFrame(ValueError):
     """A frame is incomplete or damaged.
 
-    `is_end` means that nothing follows, so the process was probably killed while writing this
-    frame.
+    `is_torn` means that nothing follows, so the process was probably killed while writing it.
     """
 
-    def __init__(self, text: str, is_end: bool):
+    def __init__(self, text: str, is_torn: bool):
         super().__init__(text)
-        self.is_end = is_end
+        self.is_torn = is_torn
 
 
 def _frames(path: Path) -> Iterator[tuple[int, bytes]]:
     """The type and payload of each frame. Raises _BadFrame at the first bad one."""
     with path.open("rb") as file:
-        while head := file.read(FRAME.size):
-            if len(head) < FRAME.size:
-                raise _BadFrame(f"{len(head)} bytes of a frame", is_end=True)
-            length, crc, kind = FRAME.unpack(head)
-            at = file.tell()
+        while frame_header := file.read(FRAME.size):
+            if len(frame_header) < FRAME.size:
+                raise _BadFrame(f"{len(frame_header)} bytes of a frame", is_torn=True)
+            length, crc, kind = FRAME.unpack(frame_header)
+            offset = file.tell()
             payload = file.read(length)
             if len(payload) < length:
-                is_end = not _has_wrong_length(kind, crc, payload)
-                raise _BadFrame(f"{len(payload)} of {length} bytes of a frame", is_end)
+                is_torn = not _has_wrong_length(kind, crc, payload)
+                raise _BadFrame(f"{len(payload)} of {length} bytes of a frame", is_torn)
             if checksum(kind, payload) != crc:
                 rest = file.read()
                 # A power loss can garble the last frame, or leave zeros at the end of the file.
-                is_all_zeros = not any(head + payload + rest)
-                is_end = not rest or is_all_zeros
-                raise _BadFrame(f"a checksum doesn't match at byte {at}", is_end)
+                is_all_zeros = not any(frame_header + payload + rest)
+                is_torn = not rest or is_all_zeros
+                raise _BadFrame(f"a checksum doesn't match at byte {offset}", is_torn)
             yield kind, payload
 
 
@@ -220,6 +221,12 @@ def _has_wrong_length(kind: int, crc: int, rest: bytes) -> bool:
     `rest` is the file after the frame's header. The length is wrong if the file was closed
     properly, or if some prefix of `rest` matches the frame's checksum.
     """
-    first = checksum(kind, b"")
-    sums = accumulate(rest, lambda so_far, byte: crc32(bytes((byte,)), so_far), initial=first)
-    return rest.endswith(frame(END, b"")) or crc in sums
+    was_closed = rest.endswith(frame(END, b""))
+    return was_closed or crc in _prefix_checksums(kind, rest)
+
+
+def _prefix_checksums(kind: int, data: bytes) -> Iterator[int]:
+    """`checksum(kind, data[:n])` for n = 0, 1, ..., len(data), computed in one pass."""
+    return accumulate(
+        data, lambda so_far, byte: crc32(bytes((byte,)), so_far), initial=checksum(kind, b"")
+    )

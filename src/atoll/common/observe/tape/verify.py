@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll import __version__
-from atoll.common.observe.tape.checks import RULES, Checks, check_learner
+from atoll.common.observe.tape.checks import RULES, Checks
+from atoll.common.observe.tape.learner_checks import check_learner
 from atoll.common.observe.tape.read import Tape, TapedEvent, TapeError, read_tapes
 from atoll.core.effects import Effect
 from atoll.core.learner.core import LearnerCore
