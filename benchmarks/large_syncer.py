@@ -46,7 +46,8 @@ from atoll.common.protocol.passes import Role
 from atoll.common.protocol.tls import client_context, server_context
 from atoll.core.ids import PseudoGradient
 from atoll.tensors import Layout, TensorSpec, kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile
+from atoll.tensors.measure import measure_tile
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient
 from atoll.tensors.settings import OuterSettings, Rule
 from atoll.tensors.tiles import HEADER_BYTES, TILE_NUMEL, bytes_of, file_bytes
 

@@ -22,7 +22,8 @@ from _common import instructions, processor, write_results
 from atoll.common.store.log.chain import tile_digest
 from atoll.tensors import Layout, TensorSpec, fused, kernels
 from atoll.tensors.kernels import Kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile, products
+from atoll.tensors.measure import measure_tile, products
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile
+from atoll.tensors.measure import measure_tile
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import TILE_NUMEL, tiles_of

@@ -12,7 +12,7 @@ from torch import Tensor
 from atoll.common.store.interface import Blobs, Body
 from atoll.common.store.log.chain import ALL, INCREMENT, Chain, extended, folded_name, version_name
 from atoll.common.store.log.values import Download, Get, TileReader, TileWriter, write_full
-from atoll.tensors.merge import Measured
+from atoll.tensors.measure import Measured
 from atoll.tensors.published import Published
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import Codec

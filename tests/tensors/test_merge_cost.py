@@ -8,7 +8,8 @@ from typing import Any
 import torch
 
 from atoll.tensors import Layout, TensorSpec, kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile
+from atoll.tensors.measure import measure_tile
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient
 from atoll.tensors.tile_files import TileFile
 
 

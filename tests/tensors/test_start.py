@@ -11,9 +11,10 @@ from torch import Tensor, nn
 
 from atoll.learner.pretrained import was_loaded_by_name
 from atoll.tensors import Layout
-from atoll.tensors.describe import describe, num_values, tensors_of
+from atoll.tensors.describe import describe, tensors_of
 from atoll.tensors.flat import gather
 from atoll.tensors.settings import Start
+from atoll.tensors.shards import num_values
 from atoll.tensors.start import start_of
 from tiled import Versions
 

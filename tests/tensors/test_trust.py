@@ -12,7 +12,8 @@ from torch import Tensor
 
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.settings import OuterSettings
-from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
+from atoll.tensors.trust import judge
+from atoll.tensors.trust_records import Claim, Sums, Verdict, WorkHistory
 
 NUMEL = 4096
 

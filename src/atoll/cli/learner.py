@@ -16,7 +16,7 @@ from atoll.cli.output import log_to_stderr
 from atoll.common.protocol import site
 from atoll.core.settings import LEAVE_S
 from atoll.demo.trainer.settings import TrainSettings, table_in
-from atoll.syncer.settings import from_table
+from atoll.syncer.settings_tables import from_table
 
 
 def learner(

@@ -45,10 +45,10 @@ from atoll.learner.join import join
 from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions
 from atoll.tensors import Layout
-from atoll.tensors.describe import is_sharded
 from atoll.tensors.fastest import FASTEST
 from atoll.tensors.published import TileUpdate, Update
 from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.shards import is_sharded
 from atoll.tensors.tile_files import TileFile
 
 WIDTH = 40

@@ -31,7 +31,8 @@ from atoll.demo.trainer.settings import (
 from atoll.launcher.config.run_file import parse, read_with, table_of, to_plain
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, SitesFile, sites_in
-from atoll.syncer.settings import SyncerSettings, from_table
+from atoll.syncer.settings import SyncerSettings
+from atoll.syncer.settings_tables import from_table
 
 
 @dataclass(frozen=True, slots=True)

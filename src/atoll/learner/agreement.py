@@ -38,10 +38,8 @@ from atoll.learner.scaled_steps import (
     rate_ceiling,
 )
 from atoll.tensors import Layout, first_difference
-from atoll.tensors.describe import (
-    digest,
-    shape_of,
-)
+from atoll.tensors.frozen_digest import digest
+from atoll.tensors.shards import shape_of
 
 
 @dataclass(frozen=True, slots=True)

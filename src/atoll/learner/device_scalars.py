@@ -15,7 +15,7 @@ import torch
 from torch import Event, Tensor
 
 from atoll.learner.distributed.devices import has_passed, has_streams, training_stream
-from atoll.tensors.describe import is_sharded
+from atoll.tensors.shards import is_sharded
 
 Scalar = int | float | Tensor
 

@@ -28,7 +28,8 @@ from torch import Tensor, nn
 from atoll.common.protocol.model_files import MAX_FILES, MODEL_FILES_BYTES, Dtype, ModelFiles
 from atoll.common.protocol.sanitize import is_hub_name, is_sentence_layer, model_files_in
 from atoll.learner.distributed.weights import modules_of
-from atoll.tensors.describe import describe, place_of
+from atoll.tensors.describe import describe
+from atoll.tensors.shards import place_of
 
 _HALF_DTYPES: Mapping[torch.dtype, Dtype] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}
 _IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")

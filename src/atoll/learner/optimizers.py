@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from atoll.learner.device_scalars import DeviceScalars
 from atoll.learner.errors import OptimizerError
-from atoll.tensors.describe import local_shard
+from atoll.tensors.shards import local_shard
 
 CHECK_AFTER = (1, 32)
 """The steps after which to look for copies. Most state exists after the first step, but Lookahead's

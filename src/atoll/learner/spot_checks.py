@@ -34,7 +34,7 @@ from atoll.learner.distributed.zero import ZeroWeights, engine_of
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.install_check import InstallCheck
 from atoll.learner.optimizers import CopySearch, addresses_of, parameters_of
-from atoll.tensors.describe import is_sharded, local_shard
+from atoll.tensors.shards import is_sharded, local_shard
 
 COMPARE_EVERY = 64
 """Steps between two comparisons of addresses. A large model has a thousand to compare."""

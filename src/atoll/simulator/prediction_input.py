@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from atoll.core.settings import SettingsError
-from atoll.syncer.settings import from_table
+from atoll.syncer.settings_tables import from_table
 
 TOKENS_PER_PARAM = 20
 """Sets the run's length if there is no budget. This is roughly the compute-optimal ratio."""

@@ -4,15 +4,15 @@ Users write them in a run file, which `launcher/config/run_file.py` reads. The m
 a setting, because the first learner sends it.
 
 The letters are the Decoupled DiLoCo paper's: M learners, P fragments, and H training steps between
-two merges of a fragment.
+two merges of a fragment. Training goes on for tau steps while a fragment is being merged. A run
+begins with merges every `first_H` steps.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
-from typing import Any, TypeVar, cast, get_args, get_type_hints
+from typing import Any, cast
 
 import msgspec
 
@@ -27,9 +27,9 @@ from atoll.core.settings import (
     ProtocolSettings,
     RunSettings,
     SettingsError,
-    refuse_unknown,
     usual_H,
 )
+from atoll.syncer.settings_tables import AUTO, build_settings
 from atoll.tensors import Layout
 from atoll.tensors.settings import (
     CODECS,
@@ -48,9 +48,6 @@ from atoll.tensors.tiles import TILE_NUMEL
 PENDING_LAYOUT = "pending"
 """Used as the layout's fingerprint until the first learner has sent the layout."""
 
-AUTO = "auto"
-"""As a value in [merge] or [outer], this lets Atoll choose."""
-
 RECIPES: Mapping[str, Mapping[str, Any]] = {
     "default": {"uplink": "int4"},
     "paper": {
@@ -61,8 +58,6 @@ RECIPES: Mapping[str, Mapping[str, Any]] = {
     },
 }
 """Named sets of defaults. "paper" has every setting that the Decoupled DiLoCo paper states."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +132,9 @@ class SyncerSettings:
     """All settings of a run."""
 
     run: RunSettings
+    """The run's name (`run.run`), its length, and how it starts."""
     protocol: ProtocolSettings = field(default_factory=ProtocolSettings)
+    """When to merge: M, P, H and the like."""
     merge: MergeSettings = field(default_factory=MergeSettings)
     """How to merge. The settings in `auto_keys` hold the defaults for a new model here; `merging`
     chooses their final values.
@@ -199,7 +196,11 @@ class SyncerSettings:
         A new model gets the `lifted` rule, and any other the `mean`. Values in the run file win.
 
         `varied` names the tensors whose initial values look trained (see `start_of`). `training` is
-        the kind of training that the first trusted site reported, such as `FINE_TUNE`.
+        the kind of training that the first trusted site reported. These kinds matter here:
+
+            `NEW_GAME`    a new model with several optimizers: it gets the mean
+            `FINE_TUNE`   the outer momentum depends on the number of learners
+            `NOT_NEW`     (several kinds) the model is pretrained, however its weights look
         """
         training = self.run.training_before or training  # a continued run keeps its kind
         start, evidence = self._starting_model(layout, varied, training)
@@ -209,7 +210,7 @@ class SyncerSettings:
             if start in ("trained", "adapter"):
                 why += '; the defaults for pretrained models need rule = "auto"'
             return Merging(self.merge, why, is_new)
-        what = {
+        reason = {
             "new": "the model is new",
             "trained": "the model is already trained",
             "adapter": "an adapter is being trained",
@@ -219,14 +220,14 @@ class SyncerSettings:
         rule: Rule = "lifted" if is_new else "mean"
         # Lifting would change each network's update separately, and they would no longer match.
         if is_new and training == NEW_GAME:
-            rule, what = "mean", "the model is new, but has several optimizers, as a GAN does"
+            rule, reason = "mean", "the model is new, but has several optimizers, as a GAN does"
         # Keep the outer optimizer's values that the user has set. The rest follow from the rule.
         values = asdict(self.merge.outer)
         given = {name: value for name, value in values.items() if name not in self.auto_keys}
         if training == FINE_TUNE and not is_new:
             given.setdefault("momentum", outer_momentum(self.protocol.M))
         merge = _with_outer(replace(self.merge, rule=rule), given, self.protocol)
-        return Merging(merge, f"{what} ({evidence})", is_new)
+        return Merging(merge, f"{reason} ({evidence})", is_new)
 
     def _starting_model(
         self, layout: Layout, varied: Collection[str], training: str
@@ -240,12 +241,14 @@ class SyncerSettings:
         if start == "new" and self.run.start == "auto":
             if training in NOT_NEW:
                 return "trained", "at the first site, it is mostly frozen or loaded by name"
-            if self.run.done_before:
+            if self.run.done_before:  # the share of an earlier run that this one continues
                 return "trained", "it is from an earlier run"
         return start, evidence
 
     def for_learners(self, epoch: int, layout: str) -> dict[str, Any]:
-        """The response to `GET settings`."""
+        """The response to `GET settings`. `epoch` counts the syncers that have served the run, and
+        `layout` is the layout's fingerprint.
+        """
         run = self.run
         return {
             "run": run.run,
@@ -270,7 +273,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     """Build settings from top-level keys and the tables of a run file.
 
     This also chooses defaults that depend on other settings: how often to merge at the beginning,
-    and the outer optimizer for the merge rule. The rule itself depends on version 0
+    and the outer optimizer for the merge rule. The rule itself depends on the initial weights
     (`SyncerSettings.merging`).
     """
     recipe = plain.get("recipe", "default")
@@ -278,10 +281,11 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
         raise SettingsError(f"recipe = {recipe!r}: use {' or '.join(RECIPES)}")
     defaults = RECIPES[recipe]
     protocol = _protocol_from({**defaults.get("protocol", {}), **plain.get("protocol", {})})
-    service = _build(ServiceSettings, plain.get("service", {}))
+    service = build_settings(ServiceSettings, plain.get("service", {}))
     run = {"layout": PENDING_LAYOUT, **plain.get("run", {})}
     merge = {"rule": AUTO, **defaults.get("merge", {}), **plain.get("merge", {})}
     outer = {name: value for name, value in plain.get("outer", {}).items() if value != AUTO}
+    # Whatever the user left out or set to "auto" is chosen later, by `SyncerSettings.merging`.
     auto_keys = tuple(key.name for key in fields(OuterSettings) if key.name not in outer)
     if merge["rule"] == AUTO:
         del merge["rule"]
@@ -292,11 +296,11 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
         # merge rule and outer optimizer, and may not suit the user's.
         run["rate_factor"] = 1.0
     return SyncerSettings(
-        run=_build(RunSettings, run),
+        run=build_settings(RunSettings, run),
         protocol=protocol,
-        merge=_with_outer(_build(MergeSettings, merge), outer, protocol),
+        merge=_with_outer(build_settings(MergeSettings, merge), outer, protocol),
         service=service,
-        job=_build(JobSettings, plain.get("job", {})),
+        job=build_settings(JobSettings, plain.get("job", {})),
         uplink=cast(Codec, plain.get("uplink", defaults["uplink"])),
         seed=plain.get("seed", 0),
         auto_keys=auto_keys,
@@ -310,48 +314,14 @@ def _with_outer(
 ) -> MergeSettings:
     """A copy of `merge` with the outer optimizer for its rule. `given` overrides its values."""
     usual = asdict(OUTER_FOR_RULE[merge.rule])
-    if merge.rule == "rda":
+    if merge.rule == "rda":  # its ramp is defined in training steps, but counted in merges
         usual["ramp_merges"] = protocol.rounds_within(RDA_RAMP_STEPS)
-    return replace(merge, outer=_build(OuterSettings, usual | dict(given)))
+    return replace(merge, outer=build_settings(OuterSettings, usual | dict(given)))
 
 
 def _protocol_from(table: Mapping[str, Any]) -> ProtocolSettings:
     """Build the protocol settings, with defaults for `H` and `first_H` that depend on the rest."""
-    found = ProtocolSettings(**table)
+    protocol = ProtocolSettings(**table)
     if "H" not in table:
-        found = replace(found, H=max(usual_H(found.M), found.P))
-    return found if "first_H" in table else replace(found, first_H=found.shortest_H)
-
-
-def from_table(
-    kind: type[T], table: Mapping[str, Any], where: str = "", *, strict: bool = True
-) -> T:
-    """Build settings from a table that a user wrote. Raises SettingsError if it is invalid.
-
-    With `strict=False` integers can be written as 12e9.
-    """
-    refuse_unknown(kind, table, where)
-    try:
-        return _build(kind, table, strict=strict)
-    except SettingsError as error:
-        raise SettingsError(f"[{where}] {error}" if where else str(error)) from error
-
-
-def _build(kind: type[T], table: Mapping[str, Any], *, strict: bool = True) -> T:
-    try:
-        return msgspec.convert(dict(table), kind, strict=strict)
-    except msgspec.ValidationError as error:
-        raise SettingsError(f"{error}{_choices(kind, str(error))}") from error
-
-
-def _choices(kind: Any, error: str) -> str:
-    """If the error is about a setting with fixed choices, a hint that lists them."""
-    found = re.search(r"Invalid enum value .* - at `\$\.([\w.]+)`", error)
-    if found is None:
-        return ""
-    for name in found[1].split("."):
-        kind = get_type_hints(kind)[name]
-    choices = get_args(kind)
-    if float in choices:
-        return f": use a number, or {AUTO}"
-    return f": use one of {', '.join(choices)}"
+        protocol = replace(protocol, H=max(usual_H(protocol.M), protocol.P))
+    return protocol if "first_H" in table else replace(protocol, first_H=protocol.shortest_H)

@@ -70,7 +70,7 @@ MIN_COPIES = 5
 """The least disk space that a long run needs, in full copies of the model: two kept copies, a new
 copy, and the increments.
 """
-BUCKET_S = 30.0
+MIN_BUCKET_INTERVAL_S = 30.0
 """In a bucket, a late learner has to download every increment since the last full copy. So a
 snapshot is due after `KEPT_INCREMENTS` rounds, but no sooner than this: readers need time before
 old files are deleted.
@@ -99,9 +99,9 @@ class _Capture(Struct, frozen=True):
 
     snapshot: Snapshot
     """The snapshot, without its list of the snapshots to keep (`kept`)."""
-    merged: int
+    merged_tokens: int
     """How many tokens are merged."""
-    spent: int
+    spent_budget: int
     """How much of the run's budget is merged."""
     trouble: str = ""
     """Why a fragment couldn't be folded; empty if there was no problem."""
@@ -113,6 +113,7 @@ class Snapshots:
     """
 
     _mergers: MergerPool
+    """Set by `begin`."""
 
     def __init__(self, context: Context, newest: Snapshot | None) -> None:
         self.trouble = ""
@@ -127,22 +128,25 @@ class Snapshots:
         self._blobs = context.log.blobs
         self._run: OpenRun | None = None
         self._retention = context.settings.retention
+        """Decides what counts as a milestone, and which snapshots are kept."""
         self._num_merges = 0
         """The merges since the last snapshot began."""
         self._under_way = False
+        """Whether a snapshot is between steps 1 and 5 of the module's docstring."""
         self._trimmed: Snapshot | None = None
         """The result of the last `make_room`. Trimming the same snapshot again frees nothing."""
         self._folded_capture: _Capture | None = None
         """A snapshot whose full copies are in the log, and which has to be written next."""
-        self._last_s = 0.0
+        self._last_began_s = 0.0
+        """The core's time at which the last snapshot began."""
         self._last_entry = 0 if newest is None else newest.entry
-        """The core's time and the log entry at which the last snapshot began."""
+        """The log entry at which it began."""
 
     def begin(self, run: OpenRun, mergers: MergerPool) -> None:
         """Start tracking a run."""
         self._run = run
         self._mergers = mergers
-        self._last_s = run.state.now_s
+        self._last_began_s = run.state.now_s
         # Count the earlier syncers' merges too, or a syncer that is restarted often would never
         # fold.
         self._num_merges = sum(_num_increments(chain) for chain in run.parameters.chains.values())
@@ -163,7 +167,7 @@ class Snapshots:
         self.disk_warnings.append(text)
 
     def count_merge(self) -> None:
-        """Count a merge."""
+        """Count a merge towards the next snapshot."""
         self._num_merges += 1
 
     def reached(self, entry_id: EntryId) -> None:
@@ -171,8 +175,8 @@ class Snapshots:
         assert self._run is not None, "entries are only reported once the run has begun"
         state = self._run.state
         # Milestones are fractions of the run's length, which a site that joins may change.
-        length = state.workload.length.total(self._context.settings.run)
-        self._retention = Retention(self._retention.num_permanent, length)
+        budget = state.workload.length.total(self._context.settings.run)
+        self._retention = Retention(self._retention.num_permanent, budget)
         is_due = self._is_due(state, entry_id)
         workers = self._context.workers
         if self._folded_capture is not None:
@@ -181,7 +185,7 @@ class Snapshots:
         elif is_due and not self._under_way:
             self._under_way = True
             self._num_merges = 0
-            self._last_s = state.now_s
+            self._last_began_s = state.now_s
             self._last_entry = entry_id.entry
             workers.submit(workers.snapshot, self._fold_all, self._capture(self._run, entry_id))
 
@@ -189,16 +193,21 @@ class Snapshots:
         """Whether any of the reasons for a new snapshot applies."""
         settings = self._context.settings
         service = settings.service
-        passed_s = state.now_s - self._last_s
+        passed_s = state.now_s - self._last_began_s
         num_rounds = self._num_merges / len(state.fragments)
-        has_many_merges = num_rounds >= service.snapshot_every_merges / settings.protocol.P
+        # The setting assumes P merges per round, but a large model may have more fragments.
+        rounds_per_snapshot = service.snapshot_every_merges / settings.protocol.P
+        has_many_merges = num_rounds >= rounds_per_snapshot
         has_old_merges = self._num_merges > 0 and passed_s >= service.snapshot_every_s
         bucket_needs_copy = (
-            self._context.in_bucket and num_rounds >= KEPT_INCREMENTS and passed_s >= BUCKET_S
+            self._context.in_bucket
+            and num_rounds >= KEPT_INCREMENTS
+            and passed_s >= MIN_BUCKET_INTERVAL_S
         )
         is_log_long = entry_id.entry >= self._last_entry + MAX_ENTRIES
-        passed_milestone = self._retention.milestone(self._last_spent, state.spent) != ""
-        was_rolled_back = state.spent < self._last_spent and not self.trouble
+        passed_milestone = self._retention.milestone(self._budget_at_newest, state.spent) != ""
+        # This stays true until a snapshot succeeds, so after a failure it would fire at each entry.
+        was_rolled_back = state.spent < self._budget_at_newest and not self.trouble
         return (
             has_many_merges
             or has_old_merges
@@ -209,7 +218,7 @@ class Snapshots:
         )
 
     @property
-    def _last_spent(self) -> int:
+    def _budget_at_newest(self) -> int:
         """How much of the budget was merged at the newest snapshot."""
         return 0 if self.newest is None else self.newest.kept[-1].spent
 
@@ -249,10 +258,10 @@ class Snapshots:
         chains = dict(capture.snapshot.chains)
         folded: list[Stored] = []
         trouble = ""
-        due = []
+        to_fold = []
         if self._is_worth_folding(chains):
-            due = [fragment for fragment, chain in chains.items() if _num_increments(chain) > 0]
-        for fragment in sorted(due, key=lambda fragment: -_num_increments(chains[fragment])):
+            to_fold = [fragment for fragment, chain in chains.items() if _num_increments(chain) > 0]
+        for fragment in sorted(to_fold, key=lambda fragment: -_num_increments(chains[fragment])):
             try:
                 if not self._context.workers.stopping.is_set():
                     folded.append(self._fold(fragment, chains))
@@ -289,7 +298,7 @@ class Snapshots:
         try:
             return self._fold_if_room(fragment, chains)
         except (MergerFailed, DiskFull) as error:
-            if isinstance(error, MergerFailed) and error.code != FULL:
+            if isinstance(error, MergerFailed) and error.code != FULL:  # not a full disk
                 raise
         self.make_room()
         return self._fold_if_room(fragment, chains)
@@ -301,15 +310,17 @@ class Snapshots:
         assert self._run is not None, "a snapshot is of a run"
         tiles = self._run.parameters.layout.tiles[fragment]
         # Each merger also writes a parity file, which is about the size of one tile.
-        copy_bytes = bytes_of([*tiles, *tiles[: len(self._mergers.mergers)]], "fp32")
-        rounds_bytes = sum(
+        parity_sized = tiles[: len(self._mergers.mergers)]
+        copy_bytes = bytes_of([*tiles, *parity_sized], "fp32")
+        two_rounds_bytes = sum(
             increment.num_bytes for chain in chains.values() for increment in chain.increments[-2:]
         )
-        needed_bytes = copy_bytes + rounds_bytes
+        needed_bytes = copy_bytes + two_rounds_bytes
         free_bytes = self._free_bytes()
         if needed_bytes > free_bytes:
             assert isinstance(self._blobs, FolderBlobs), "a bucket always has room"
             raise DiskFull(self._blobs.root, needed_bytes, free_bytes)
+        # `ALL` marks a full copy, as opposed to an increment.
         name = self._context.log.new_name(fragment, chains[fragment].version, ALL)
         return self._mergers.fold(fragment, chains[fragment], name)
 
@@ -345,7 +356,7 @@ class Snapshots:
         return sys.maxsize
 
     def make_room(self) -> None:
-        """Free disk space by keeping only the models of the newest and the permanent snapshots."""
+        """Free disk space by keeping only the models of the newest and the milestone snapshots."""
         if self.newest is not None and self.newest is not self._trimmed:
             with suppress(StoreError):  # the write that needs the room reports the trouble
                 self.newest = self._trimmed = make_room(self._blobs, self.newest)
@@ -355,33 +366,35 @@ class Snapshots:
         `remove_unneeded` later deletes the files of all others.
         """
         own = self._record_of(capture)
-        older_kept = self.newest.kept if self.newest else ()
+        previously_kept = self.newest.kept if self.newest else ()
         # An older snapshot can only have more tokens than this one if a rollback has undone it.
-        before = [
-            replace(older, is_undone=older.is_undone or older.tokens > capture.merged)
-            for older in older_kept
+        older_records = [
+            replace(older, is_undone=older.is_undone or older.tokens > capture.merged_tokens)
+            for older in previously_kept
         ]
         # A trainer may write its new checkpoint before it deletes the old one. So the disk only
         # counts as short if it was at the last snapshot too.
-        free_bytes = max(recent.free_bytes for recent in [*before[-1:], own])
+        free_bytes = max(recent.free_bytes for recent in [*older_records[-1:], own])
         # If the milestones take too much of the disk, some lose their label and become ordinary.
-        for given_up in beyond_share(self._blobs, before, capture.snapshot.chains, free_bytes):
+        for given_up in beyond_share(
+            self._blobs, older_records, capture.snapshot.chains, free_bytes
+        ):
             self._warn(SNAPSHOT_DELETED.format(given_up.milestone))
-            before[before.index(given_up)] = replace(given_up, milestone="")
-        return replace(capture.snapshot, kept=self._retention.kept([*before, own]))
+            older_records[older_records.index(given_up)] = replace(given_up, milestone="")
+        return replace(capture.snapshot, kept=self._retention.kept([*older_records, own]))
 
     def _record_of(self, capture: _Capture) -> Kept:
         """The captured snapshot's own item in the list of kept snapshots."""
         snapshot = capture.snapshot
         chains = snapshot.chains
-        milestone = self._retention.milestone(self._last_spent, capture.spent)
+        milestone = self._retention.milestone(self._budget_at_newest, capture.spent_budget)
         num_bytes = sum(stored.num_bytes for chain in chains.values() for stored in chain.needed)
         has_new_files = chains != (self.newest.chains if self.newest else {})
         is_full = has_new_files and all(_num_increments(chain) == 0 for chain in chains.values())
         return Kept(
             entry=snapshot.entry,
-            tokens=capture.merged,
-            spent=capture.spent,
+            tokens=capture.merged_tokens,
+            spent=capture.spent_budget,
             milestone=milestone,
             written_s=time.time(),
             num_bytes=num_bytes,
@@ -397,7 +410,7 @@ class Snapshots:
         """
         assert self._run is not None, "a snapshot is of a run"
         for full in folded:
-            fragment = place_of(full.name)[0]
+            fragment, _version = place_of(full.name)
             self._run.parameters.fold(fragment, full)
         self._folded_capture = capture
 

@@ -8,6 +8,15 @@ bookkeeping: the mergers hold the bytes. Everything runs on the control thread.
 Guests (untrusted learners) must not be able to block a run by starting uploads. So all guests
 together get half of the memory, and their unfinished uploads are dropped when a trusted learner
 needs the memory.
+
+An upload is *unfinished* until it is *sealed*. The request handlers in `api/` move it along, by
+setting the fields of its `Reserved`:
+
+    `Uploads.open`      its memory is reserved
+    `num_arriving`      above 0 while tiles arrive; `tile_is_over` counts it down
+    `checking`          the learner has sent all tiles (its *commit*), and they are being checked
+    `sealed`            it is complete, and waits for a merge
+    `Uploads.drop`      at any stage: its memory is free again
 """
 
 from __future__ import annotations
@@ -39,11 +48,13 @@ class Reserved:
 
     key: UploadKey
     upload: UploadId
+    """What the mergers call it: a serial number, the fragment, and for version 0 a file name."""
     num_bytes: int
     owner: str
     """Whose share of memory it counts against: the learner's or, for a guest, the invite's."""
     is_guest: bool
     touched_s: float = field(default_factory=time.monotonic)
+    """When it was opened, or when the transfer of one of its tiles last ended."""
     num_arriving: int = 0
     """How many of the upload's tiles are being received right now."""
     checking: asyncio.Task[Committed] | None = None
@@ -62,7 +73,9 @@ class Reserved:
 
 
 class Uploads:
-    """All uploads that are in the mergers' memory, or on their way there."""
+    """All uploads that are in the mergers' memory, or on their way there. `on_drop` is called for
+    each upload that is dropped.
+    """
 
     def __init__(self, limit_bytes: int, on_drop: Callable[[Reserved], None]) -> None:
         self.limit_bytes = limit_bytes
@@ -93,10 +106,11 @@ class Uploads:
         ]
         # An honest learner sends at most two at once. Without this check, pseudo-gradients sent in
         # descending order would pile up.
-        if len([other for other in unfinished if _order(other) > _order(id)]) >= 2:
+        newer = [other for other in unfinished if _sequence_key(other) > _sequence_key(id)]
+        if len(newer) >= 2:
             raise Refusal(409, "replaced", "a newer pseudo-gradient has replaced it")
         for other in unfinished:
-            if _order(other) < _order(id):
+            if _sequence_key(other) < _sequence_key(id):
                 self.drop((other, fragment), Reason("replaced", f"its site is now sending {id}"))
         owner, is_guest = guest or id.learner, bool(guest)
         self._check_share(owner, is_guest, num_bytes)
@@ -135,9 +149,9 @@ class Uploads:
             if upload.is_guest and not upload.sealed:
                 self.drop(key)
 
-    def tile_is_over(self, upload: int) -> None:
+    def tile_is_over(self, upload_number: int) -> None:
         """Record that the transfer of one of an upload's tiles has ended, successfully or not."""
-        reserved = self._by_number.get(upload)
+        reserved = self._by_number.get(upload_number)
         if reserved is not None:
             reserved.num_arriving -= 1
             reserved.touched_s = time.monotonic()
@@ -167,7 +181,8 @@ class Uploads:
         saved.
         """
         for key, reserved in list(self._by_key.items()):
-            is_obsolete = reserved.upload.into and reserved.upload.fragment == fragment
+            is_initial = bool(reserved.upload.into)
+            is_obsolete = is_initial and reserved.upload.fragment == fragment
             if is_obsolete and not reserved.checking:  # a check drops its upload itself
                 self.drop(key)
 
@@ -176,7 +191,7 @@ class Uploads:
         return self._fates.get(key)
 
     def forget_idle(self, before_s: float) -> list[UploadKey]:
-        """Drop stalled uploads, and return their keys."""
+        """Drop uploads that are idle since before this monotonic time, and return their keys."""
         idle = [
             key
             for key, reserved in self._by_key.items()
@@ -197,5 +212,6 @@ class Uploads:
         }
 
 
-def _order(id: PseudoGradientId) -> tuple[int, int]:
+def _sequence_key(id: PseudoGradientId) -> tuple[int, int]:
+    """Sorts a learner's pseudo-gradients, oldest first. Its incarnation grows when it rejoins."""
     return id.incarnation, id.number

@@ -8,7 +8,8 @@ No result depends on I/O, a clock or randomness. The names that this package exp
 torch.
 """
 
-from atoll.tensors.layout import Layout, first_difference
+from atoll.tensors.layout import Layout
+from atoll.tensors.layout_difference import first_difference
 from atoll.tensors.pieces import FragmentLayout, Kind, Piece, TensorSpec
 
 __all__ = [

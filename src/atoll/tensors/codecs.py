@@ -43,6 +43,7 @@ from atoll.tensors.sizes import (
 Payload = Tensor | bytes | bytearray | memoryview
 
 LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7, "int2": 1}
+"""The largest positive code of each integer codec."""
 
 CHUNK_NUMEL = 1 << 18
 """Work on this many values at a time, so that they stay in the cache."""
@@ -81,44 +82,49 @@ def encode_range(codec: Codec, values: Tensor, arrays: tuple[Tensor, ...], start
     if codec == "int2":
         scale, quantised = _four_levels(values)
     else:
-        scale, quantised = _rounded(values, LARGEST_CODE[codec])
+        scale, quantised = _quantize_symmetric(values, LARGEST_CODE[codec])
     rows = slice(start // block, start // block + len(values))
     scales[rows], codes[rows] = scale, _packed_codes(codec, quantised.to(torch.int8))
 
 
-def _rounded(blocks: Tensor, largest_code: int) -> tuple[Tensor, Tensor]:
+def _quantize_symmetric(blocks: Tensor, largest_code: int) -> tuple[Tensor, Tensor]:
     """Quantize symmetrically: return scales and codes such that each block's largest absolute value
     gets `largest_code`.
     """
     scale = blocks.abs().amax(dim=-1) / largest_code
     scale[scale < SMALLEST_SCALE] = 0.0
-    divisor = torch.where(scale == 0, torch.inf, scale)
+    divisor = torch.where(scale == 0, torch.inf, scale)  # such a block gets codes of 0
     # No clamp is needed: |value / scale| exceeds the largest code only by a rounding error.
     return scale, blocks.div(divisor.unsqueeze(-1)).round_()
 
 
 def _four_levels(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    """Scales and codes for int2.
+    """Scales (one per block) and codes for int2. `blocks` has one row per block.
 
     With a scale from the largest value, most others would round to 0. So the levels follow the
     typical magnitude, sum(v^2) / sum(|v|), and larger values are clipped. The code -2 goes to the
     side with the largest value. One level is 0, so a weight that nobody trains never changes.
     """
     # Sums of int8's codes are exact in any order, so every machine gets the same bits.
-    fine_scale, fine = _rounded(blocks, LARGEST_CODE["int8"])
-    typical = fine.square().sum(-1).clamp_(min=1) / fine.abs().sum(-1).clamp_(min=1)
-    spacing = torch.where(fine.amax(-1) > -fine.amin(-1), -typical, typical) * INT2_SPACING
-    codes = fine.div(spacing.unsqueeze(-1)).round_().clamp_(-2, 1)
+    int8_scale, int8_codes = _quantize_symmetric(blocks, LARGEST_CODE["int8"])
+    typical = int8_codes.square().sum(-1).clamp_(min=1) / int8_codes.abs().sum(-1).clamp_(min=1)
+    is_peak_positive = int8_codes.amax(-1) > -int8_codes.amin(-1)
+    spacing = torch.where(is_peak_positive, -typical, typical) * INT2_SPACING
+    codes = int8_codes.div(spacing.unsqueeze(-1)).round_().clamp_(-2, 1)
     # Use the least-squares scale. The rounding error, which is carried into later rounds, is then
     # always smaller than the block itself.
-    fit = (codes * fine).sum(-1) / codes.square().sum(-1).clamp_(min=1)
-    scale = fine_scale * fit
+    fit = (codes * int8_codes).sum(-1) / codes.square().sum(-1).clamp_(min=1)
+    scale = int8_scale * fit
     scale[scale.abs() < SMALLEST_SCALE] = 0.0
     return scale, codes
 
 
 def _packed_codes(codec: Codec, codes: Tensor) -> Tensor:
-    """Pack blocks of codes from one per int8 into the codec's number of bits."""
+    """Pack blocks of codes from one per int8 into the codec's number of bits.
+
+    Each row is cut into 2 (int4) or 4 (int2) parts of 64 codes. The first part goes into the lowest
+    bits of the 64 bytes, the second into the next bits, and so on.
+    """
     if codec == "int8":
         return codes
     bits = BITS[codec]
@@ -140,16 +146,16 @@ def decode_range(
     """Values `start` to `stop` of a split payload, times `factor`. Decodes only the blocks that it
     needs. The result may be a view of an fp32 payload.
     """
-    block = BLOCK_NUMEL[codec]
-    first = start // block
-    blocks = [part[first : ceil_div(stop, block)] for part in arrays]
+    block_numel = BLOCK_NUMEL[codec]
+    first_block = start // block_numel
+    blocks = [part[first_block : ceil_div(stop, block_numel)] for part in arrays]
     if codec in ("fp32", "bf16"):
         return blocks[0].float() if factor == 1.0 else blocks[0].float() * factor
     scales, codes = blocks
     if factor != 1.0:
         scales = scales * factor
     values = unpacked_codes(codec, codes).to(torch.float32).mul_(scales.unsqueeze(-1))
-    return values.reshape(-1)[start - first * block : stop - first * block]
+    return values.reshape(-1)[start - first_block * block_numel : stop - first_block * block_numel]
 
 
 def unpacked_codes(codec: Codec, codes: Tensor) -> Tensor:
@@ -158,19 +164,22 @@ def unpacked_codes(codec: Codec, codes: Tensor) -> Tensor:
         return codes
     # Move each code to the top of its byte, and then down again, which keeps its sign.
     bits, signed = BITS[codec], codes.view(torch.int8)
-    tops = [signed << shift for shift in range(8 - bits, 0, -bits)]
-    return torch.cat([*tops, signed], -1) >> (8 - bits)
+    shifted_up = [signed << shift for shift in range(8 - bits, 0, -bits)]
+    return torch.cat([*shifted_up, signed], -1) >> (8 - bits)
 
 
 @torch.no_grad()
 def is_finite(codec: Codec, payload: Payload, numel: int) -> bool:
     """Whether every value decodes to a finite number."""
-    values = split(codec, payload, numel)[0]
+    values_or_scales = split(codec, payload, numel)[0]
     if numel == 0:
         return True
-    low, high = torch.aminmax(values)  # both are NaN if any value is NaN
-    reach = LARGEST_CODE.get(codec, 0) + 1  # a sender may use the codes -128, -8 and -2
-    return bool(torch.isfinite(low.float() * reach) & torch.isfinite(high.float() * reach))
+    low, high = torch.aminmax(values_or_scales)  # both are NaN if any value is NaN
+    # A scale is multiplied by a code, and a sender may use -128, -8 and -2. For floats this is 1.
+    max_factor = LARGEST_CODE.get(codec, 0) + 1
+    return bool(
+        torch.isfinite(low.float() * max_factor) & torch.isfinite(high.float() * max_factor)
+    )
 
 
 def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:

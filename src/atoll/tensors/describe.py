@@ -9,15 +9,13 @@ use. The model isn't changed.
   quantized ones only the names are compared, because their values depend on the library.
 * Persistent floating-point buffers are averaged, without the outer optimizer. All other buffers
   stay local, and so do the scales of frozen quantized layers, which never change.
+
+A tensor's *canonical name* is its name without the parts that wrappers add.
 """
 
 from __future__ import annotations
 
-import hashlib
-import random
-import sys
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from math import prod
 
@@ -25,15 +23,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from atoll.tensors.frozen import SAMPLE_SIZE, FrozenDigest
-from atoll.tensors.pieces import QUANTIZED, Kind, TensorSpec
-from atoll.tensors.raw_bytes import byte_view
-from atoll.threads import thread_pool
+from atoll.tensors.pieces import Kind, TensorSpec
+from atoll.tensors.shards import local_shard, shape_of
 
 WRAPPER_PARTS = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
+"""What `torch.compile`, FSDP and activation checkpointing insert into tensor names."""
 DATA_PARALLEL_PREFIX = "module."
-DIGEST_SLICE_NUMEL = 1 << 20
-DIGEST_THREADS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,9 +47,11 @@ def describe(model: nn.Module) -> ModelDescription:
         [*model.named_parameters(), *_floating_persistent_buffers(model)]
     )
     names = canonical_names(_without_data_parallel(model, [name for name, _ in named]))
-    tables = (nn.Embedding, nn.EmbeddingBag)
-    embeddings = {
-        _identity(module.weight) for module in model.modules() if isinstance(module, tables)
+    embedding_types = (nn.Embedding, nn.EmbeddingBag)
+    embedding_keys = {
+        _identity(module.weight)
+        for module in model.modules()
+        if isinstance(module, embedding_types)
     }
     specs: list[TensorSpec] = []
     tensors: dict[str, Tensor] = {}
@@ -67,7 +64,7 @@ def describe(model: nn.Module) -> ModelDescription:
         if not is_buffer and not tensor.requires_grad:
             frozen[name] = tensor
         elif prod(shape_of(tensor)) > 0:
-            specs.append(_spec(name, tensor, _identity(tensor) in embeddings, is_buffer))
+            specs.append(_spec(name, tensor, _identity(tensor) in embedding_keys, is_buffer))
             tensors[name] = tensor
     return ModelDescription(tuple(specs), tensors, frozen)
 
@@ -94,8 +91,8 @@ def canonical_names(names: Sequence[str]) -> list[str]:
     `torch.compile`, DDP, FSDP and activation checkpointing add their own parts to tensor names.
     This removes them, and raises ValueError if two names then collide.
 
-    A leading `module.` (DDP) is removed only if every name has it. In that case it is either a
-    wrapper or the model's only child, so it carries no information.
+    Names alone don't tell DDP's `module.` from a child that is called `module`. So it is only
+    removed if every name begins with it, because it then carries no information.
     """
     stripped = [
         ".".join(part for part in name.split(".") if part not in WRAPPER_PARTS) for name in names
@@ -125,76 +122,18 @@ def specs_of_tensors(tensors: Mapping[str, Tensor], embeddings: Container[str]) 
     """Describe tensors that don't come from a module. All of them are merged, and `embeddings`
     names the tensors that are embeddings.
     """
-    tables = {_identity(tensor) for name, tensor in tensors.items() if name in embeddings}
+    embedding_keys = {_identity(tensor) for name, tensor in tensors.items() if name in embeddings}
     return [
-        _spec(name, tensor, _identity(tensor) in tables, is_buffer=False)
+        _spec(name, tensor, _identity(tensor) in embedding_keys, is_buffer=False)
         for name, tensor in canonical_tensors(tensors).items()
     ]
 
 
-def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
-    """A frozen tensor's digest (`frozen.py`). The same values have the same digest in every dtype.
-
-    A base model may have 70 billion frozen values, so several threads hash slices of the tensor. If
-    it is sharded, all processes have to call this. With `is_wanted=False`, a process only helps to
-    gather the tensor, and gets an empty digest.
-    """
-    if tensor.is_meta:
-        raise ValueError(f"{name} is frozen and has no values yet: load the model first")
-    if is_quantized(tensor):
-        return QUANTIZED
-    hasher = hashlib.sha256(repr(shape_of(tensor)).encode())
-    with _gathered(tensor) as whole:
-        if not is_wanted:
-            return ""
-        values = whole.detach().cpu().reshape(-1)
-        slices = torch.split(values, DIGEST_SLICE_NUMEL)
-        with thread_pool("digest", DIGEST_THREADS) as threads:
-            hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
-        if not (values.is_floating_point() and len(values)):
-            return hasher.hexdigest()
-        # Only `random()` gives the same numbers in every version of Python.
-        generator = random.Random(repr(shape_of(tensor)))
-        positions = [int(generator.random() * len(values)) for _ in range(SAMPLE_SIZE - 1)]
-        sample = values[[*positions, -1]].tolist()  # added tokens are an embedding's last rows
-        return FrozenDigest(hasher.hexdigest(), _precision_of(slices), tuple(sample)).text()
-
-
-def _precision_of(slices: Sequence[Tensor]) -> str:
-    """Which 16-bit dtypes hold all values exactly. See `FrozenDigest.precision`."""
-
-    def fits(values: Tensor, dtype: torch.dtype) -> bool:
-        return values.dtype == dtype or torch.equal(values.to(dtype).float(), values.float())
-
-    halves = {"bf16": torch.bfloat16, "fp16": torch.float16}
-    exact = [name for name, dtype in halves.items() if all(fits(part, dtype) for part in slices)]
-    return "+".join(exact) or "fp32"
-
-
-@contextmanager
-def _gathered(tensor: Tensor) -> Iterator[Tensor]:
-    """Provide the whole tensor, gathering it if it is a DTensor or sharded by DeepSpeed's
-    ZeRO-3.
-    """
-    if hasattr(tensor, "ds_shape"):
-        with sys.modules["deepspeed"].zero.GatheredParameters(tensor):
-            yield tensor
-    else:
-        yield tensor.full_tensor() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
-
-
-def _digest_of_slice(values: Tensor) -> bytes:
-    """Floating-point values are hashed as bf16 if that loses nothing, and otherwise as fp32."""
-    if values.is_floating_point() and values.dtype != torch.bfloat16:
-        halved = values.bfloat16()
-        values = values.float()
-        if torch.equal(halved.float(), values):
-            values = halved
-    return hashlib.sha256(byte_view(values.contiguous())).digest()
-
-
 def _without_data_parallel(model: nn.Module, names: list[str]) -> list[str]:
-    """Remove the `module` that DDP adds. Any other `module` may be the model's own, and stays."""
+    """Remove the `module.` of each DDP wrapper: `encoder.module.weight` becomes `encoder.weight`.
+
+    This finds DDP around a part of the model, which `canonical_names` can't see in the names.
+    """
     for path, wrapper in model.named_modules():
         if isinstance(wrapper, DistributedDataParallel):
             outside = f"{path}." if path else ""
@@ -209,11 +148,11 @@ def _without_data_parallel(model: nn.Module, names: list[str]) -> list[str]:
 def _floating_persistent_buffers(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     # torch has no public way to ask which buffers are persistent
     for prefix, module in model.named_modules():
-        local = module._non_persistent_buffers_set  # noqa: SLF001
+        non_persistent = module._non_persistent_buffers_set  # noqa: SLF001
         if _is_frozen_and_quantized(module):
             continue
         for name, buffer in module.named_buffers(recurse=False):
-            if name not in local and buffer.is_floating_point():
+            if name not in non_persistent and buffer.is_floating_point():
                 yield f"{prefix}.{name}" if prefix else name, buffer
 
 
@@ -242,45 +181,15 @@ def _replaced_by_peft(model: nn.Module) -> tuple[str, ...]:
     return tuple(f"{path}.original_module." for path in replaced)
 
 
-def local_shard(tensor: Tensor) -> Tensor:
-    """The part of a tensor that this process has."""
-    if is_sharded(tensor):
-        with torch.no_grad():
-            part: Tensor = tensor.to_local()  # type: ignore[attr-defined]
-            return part
-    return tensor
-
-
-def shape_of(tensor: Tensor) -> tuple[int, ...]:
-    """The shape of the whole tensor. DeepSpeed's ZeRO-3 leaves an empty one in its place."""
-    return tuple(getattr(tensor, "ds_shape", tensor.shape))
-
-
-def num_values(tensors: Mapping[str, Tensor]) -> int:
-    """The total number of values in these tensors, counting sharded tensors in full."""
-    return sum(prod(shape_of(tensor)) for tensor in tensors.values())
-
-
-def place_of(tensor: Tensor) -> int:
-    """A key for a tensor's memory, which tied tensors share: its address, or its id if it is
-    empty.
-    """
-    address = local_shard(tensor).data_ptr() if tensor.numel() else 0
-    return address or id(tensor)
-
-
-def is_sharded(tensor: Tensor) -> bool:
-    """Whether a tensor is a DTensor."""
-    return hasattr(tensor, "full_tensor")
-
-
 def is_quantized(tensor: Tensor) -> bool:
     """Whether a tensor is quantized: it has 1-byte elements, or its class isn't from torch."""
     return tensor.element_size() == 1 or type(tensor).__module__.split(".")[0] != "torch"
 
 
 def _identity(tensor: Tensor) -> object:
-    """A key shared by tensors with the same memory and shape; unique if there is no storage."""
+    """A key that only tied tensors share: they have the same memory, shape, strides and dtype. It
+    is unique if there is no storage.
+    """
     part = local_shard(tensor)
     # A tensor that only wraps others has no storage, and reports its offset as its address.
     if not part.numel() or part.data_ptr() <= part.storage_offset() * part.element_size():

@@ -3,10 +3,10 @@
 `kernels.py` and `codecs.py` have the same arithmetic in readable torch code, and the results must
 be bitwise identical. That is why every intermediate value is cast explicitly.
 
-Each loop works on `ALIGN` values at a time, which stay in the CPU's L1 cache. A file (an encoded
-tile) is passed as three integers: its address, bits per value and number of values. That is because
-the number of files varies from merge to merge. A model's values are passed like a file in bf16 or
-fp32.
+Each loop works on a *chunk* of `ALIGN` (256) values at a time, which stays in the CPU's L1 cache.
+`at` and `start` are positions in values, not bytes. A file (an encoded tile) is passed as three
+integers: its address, bits per value and number of values. That is because the number of files
+varies from merge to merge. A model's values are passed like a file in bf16 or fp32.
 
 A quantized file has an fp32 scale for each block, and then the packed integer codes. In int4, a
 block has 128 values, and its byte j holds values j (low half) and j + 64. In int2, a block has 256
@@ -30,7 +30,9 @@ if config.DISABLE_JIT:
     raise ImportError("NUMBA_DISABLE_JIT is set")
 
 f32, i32, u32 = np.float32, np.int32, np.uint32
-TINY, BF16_NAN = f32(SMALLEST_SCALE), np.uint16(0x7FC0)
+MIN_SCALE = f32(SMALLEST_SCALE)
+"""A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
+BF16_NAN = np.uint16(0x7FC0)
 ADDRESS, NUM_BITS, NUMEL = 0, 1, 2
 """The indices in the array of three integers that describes a file."""
 assert ALIGN == 256, "the loops below take two blocks of int4, or one of the other codecs"
@@ -50,6 +52,7 @@ _inline = njit(inline="always", error_model="numpy")
 
 
 def _kernel(signature: str) -> Any:
+    """A decorator that compiles a loop at once. In a signature, `::1` marks a contiguous axis."""
     return njit(signature, nogil=True, cache=True, error_model="numpy")
 
 
@@ -65,6 +68,7 @@ def _to_bf16(value: Any) -> Any:
     bf16 or from arithmetic.
     """
     raw = f32(value).view(u32)
+    # Add just under half of the last kept bit, and one more if that bit is odd. Then truncate.
     return np.uint16(u32(raw + u32(0x7FFF) + (u32(raw >> u32(16)) & u32(1))) >> u32(16))
 
 
@@ -77,16 +81,18 @@ def _round_to_bf16(value: Any) -> Any:
 @_inline
 def _blocks(file: Any, at: Any) -> Any:
     """The scales and the codes of the `ALIGN` values from `at` on."""
-    address, bits, size = file[ADDRESS], file[NUM_BITS], file[NUMEL]
-    block = 128 if bits == 4 else 256
-    scales = carray(_pointer(address + at // block * 4), ALIGN // block, f32)
-    codes = carray(_pointer(address + size // block * 4 + at * bits // 8), 32 * bits, np.int8)
+    address, bits, numel = file[ADDRESS], file[NUM_BITS], file[NUMEL]
+    block_numel = 128 if bits == 4 else 256
+    scales = carray(_pointer(address + at // block_numel * 4), ALIGN // block_numel, f32)
+    codes_address = address + numel // block_numel * 4  # after all scales, of 4 bytes each
+    chunk_bytes = 32 * bits  # ALIGN * bits / 8
+    codes = carray(_pointer(codes_address + at * bits // 8), chunk_bytes, np.int8)
     return scales, codes
 
 
 @_inline
 def _two_bits(byte: Any, quarter: Any) -> Any:
-    """One of the four codes in a byte of int2."""
+    """Code 0 to 3 of a byte of int2. Shifting it to the top and down again keeps its sign."""
     return i32(i32(i32(byte) << i32(30 - 2 * quarter)) >> 30)
 
 
@@ -117,9 +123,9 @@ def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
             for j in range(ALIGN):
                 total[j] += f32(codes[j]) * scale
         elif file[NUM_BITS] == 16:
-            halves = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
+            bf16_bits = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
-                total[j] += _from_bf16(halves[j]) * factor
+                total[j] += _from_bf16(bf16_bits[j]) * factor
         else:
             values = carray(_pointer(file[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
@@ -133,11 +139,11 @@ def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any
     """
     # Find the largest absolute value. Without the sign bit, floats sort like their bit patterns,
     # and the compiler may vectorize a maximum of integers.
-    top = i32(0)
+    max_bits = i32(0)
     for j in range(numel):
-        top = i32(max(top, i32(f32(values[first + j]).view(i32) & 0x7FFFFFFF)))
-    scale = i32(top).view(f32) / f32(largest_code)
-    scale = f32(0) if scale < TINY else scale
+        max_bits = i32(max(max_bits, i32(f32(values[first + j]).view(i32) & 0x7FFFFFFF)))
+    scale = i32(max_bits).view(f32) / f32(largest_code)
+    scale = f32(0) if scale < MIN_SCALE else scale
     divisor = f32(np.inf) if scale == 0 else scale
     for j in range(numel):
         code = i32(np.rint(values[first + j] / divisor))
@@ -147,8 +153,10 @@ def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any
 
 @_inline
 def _four_levels(values: Any, codes: Any) -> Any:
-    """Like `_quantise`, for a block of int2. See `codecs._four_levels`."""
-    fine_scale = _quantise(values, 0, ALIGN, 127, codes)
+    """Like `_quantise`, for a block of int2, whose codes are -2 to 1. The scale's sign puts -2 on
+    the side of the largest absolute value. `codecs._four_levels` gives the reasons.
+    """
+    int8_scale = _quantise(values, 0, ALIGN, 127, codes)
     # Quantize to int8 first, since sums of those codes are exact. Then choose four levels by the
     # typical magnitude, round to them, and fit the scale by least squares.
     squares, magnitudes, low, high = i32(0), i32(0), i32(0), i32(0)
@@ -162,8 +170,8 @@ def _four_levels(values: Any, codes: Any) -> Any:
         code = min(i32(1), max(i32(-2), i32(np.rint(f32(codes[j]) / spacing))))
         products, code_squares = i32(products + code * codes[j]), i32(code_squares + code * code)
         codes[j] = code
-    scale = fine_scale * (f32(products) / (f32(code_squares) if code_squares else f32(1)))
-    scale = f32(0) if abs(scale) < TINY else scale
+    scale = int8_scale * (f32(products) / (f32(code_squares) if code_squares else f32(1)))
+    scale = f32(0) if abs(scale) < MIN_SCALE else scale
     for j in range(ALIGN):
         values[j] = f32(codes[j]) * scale
     return scale
@@ -193,14 +201,14 @@ def _encode_chunk(values: Any, file: Any, at: Any, unpacked: Any) -> None:
         for j in range(ALIGN):
             codes[j] = unpacked[j]
     elif file[NUM_BITS] == 16:
-        halves = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
+        bf16_bits = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
         for j in range(ALIGN):
-            halves[j] = BF16_NAN if np.isnan(values[j]) else _to_bf16(values[j])
-            values[j] = _from_bf16(halves[j])
+            bf16_bits[j] = BF16_NAN if np.isnan(values[j]) else _to_bf16(values[j])
+            values[j] = _from_bf16(bf16_bits[j])
     else:
-        exact = carray(_pointer(file[ADDRESS] + 4 * at), ALIGN, f32)
+        fp32_values = carray(_pointer(file[ADDRESS] + 4 * at), ALIGN, f32)
         for j in range(ALIGN):
-            exact[j] = values[j]
+            fp32_values[j] = values[j]
 
 
 @_kernel("void(int64, int8[:, ::1], int32[::1])")
@@ -226,7 +234,7 @@ def code_squares(bits: int, codes: Any, out: Any) -> None:
 
 @_kernel("void(float32[::1], int64[:, ::1], float32[::1], int64)")
 def add(out: Any, files: Any, factors: Any, start: int) -> None:
-    """Add a weighted sum of files to `out`. See `Kernels.add_`."""
+    """Add each file's values from `start` on, times its factor, to `out`."""
     for first in range(0, len(out), ALIGN):
         total = carray(_pointer(out.ctypes.data + 4 * first), ALIGN, f32)
         _add_chunk(total, files, factors, start + first)
@@ -234,42 +242,48 @@ def add(out: Any, files: Any, factors: Any, start: int) -> None:
 
 @_kernel("void(int64[::1], float32[::1], int64[::1], int64)")
 def cut(model: Any, published: Any, out: Any, start: int) -> None:
-    """Encode `model - published` into the file `out`. See `Kernels.cut_`."""
+    """Encode a learner's change, `model - published`, into the file `out` from `start` on.
+
+    `published` has the merged weights that the learner started from. For a bf16 model they are
+    rounded to bf16 first, so that a weight that wasn't trained has a change of exactly 0.
+    """
     work, unpacked = np.empty(ALIGN, f32), np.empty(ALIGN, i32)
     for at in range(0, len(published), ALIGN):
         old = carray(_pointer(published.ctypes.data + 4 * at), ALIGN, f32)
         if model[NUM_BITS] == 16:
-            halves = carray(_pointer(model[ADDRESS] + 2 * at), ALIGN, np.uint16)
+            bf16_bits = carray(_pointer(model[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
-                work[j] = _round_to_bf16(_from_bf16(halves[j]) - _round_to_bf16(old[j]))
+                work[j] = _round_to_bf16(_from_bf16(bf16_bits[j]) - _round_to_bf16(old[j]))
         else:
-            exact = carray(_pointer(model[ADDRESS] + 4 * at), ALIGN, f32)
+            fp32_values = carray(_pointer(model[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
-                work[j] = exact[j] - old[j]
+                work[j] = fp32_values[j] - old[j]
         _encode_chunk(work, out, start + at, unpacked)
 
 
 @_kernel("void(int64[::1], float32[::1], int64[:, ::1], float32[::1], int64, float32[::1])")
 def install(out: Any, base: Any, files: Any, factors: Any, start: int, published: Any) -> None:
-    """Write `base` plus a weighted sum of files, minus `published`, to `out`. See
-    `Kernels.install_`.
+    """Write `base` plus a weighted sum of files, minus `published`, to `out`, in bf16 or fp32.
+
+    The files are read from `start` on. With an empty `published`, the result is the new weights.
+    Otherwise it is their difference from the `published` ones.
     """
     work, old = np.empty(ALIGN, f32), np.zeros(ALIGN, f32)
     for at in range(0, len(base), ALIGN):
-        first = carray(_pointer(base.ctypes.data + 4 * at), ALIGN, f32)
+        base_chunk = carray(_pointer(base.ctypes.data + 4 * at), ALIGN, f32)
         if len(published):  # otherwise nothing is subtracted
             old = carray(_pointer(published.ctypes.data + 4 * at), ALIGN, f32)
         for j in range(ALIGN):
-            work[j] = first[j]
+            work[j] = base_chunk[j]
         _add_chunk(work, files, factors, start + at)
         if out[NUM_BITS] == 16:
-            halves = carray(_pointer(out[ADDRESS] + 2 * at), ALIGN, np.uint16)
+            bf16_bits = carray(_pointer(out[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
-                halves[j] = _to_bf16(_round_to_bf16(work[j]) - _round_to_bf16(old[j]))
+                bf16_bits[j] = _to_bf16(_round_to_bf16(work[j]) - _round_to_bf16(old[j]))
         else:
-            exact = carray(_pointer(out[ADDRESS] + 4 * at), ALIGN, f32)
+            fp32_values = carray(_pointer(out[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
-                exact[j] = work[j] - old[j]
+                fp32_values[j] = work[j] - old[j]
 
 
 @_kernel("void(uint16[::1], int64[:, ::1], float32[::1], float32[::1], int64[::1], int64, int64)")
@@ -278,10 +292,13 @@ def step(
 ) -> None:
     """Take the outer optimizer's step, and encode the increment into `out`.
 
-    With D the weighted sum of the files (see `kernels.Rates`):
+    This is Nesterov momentum with coefficient mu. `momentum` has the bits of bf16 values: the
+    change that has yet to reach the model. With D the weighted sum of the files:
 
         increment = encode(now * D + applied * momentum)
         momentum  = ever * D + momentum - decode(increment)
+
+    `rates` has now = lr * (1 + mu), applied = 1 - mu, and ever = lr / (1 - mu).
     """
     now, applied, ever = rates[0], rates[1], rates[2]
     work, pending, unpacked = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)

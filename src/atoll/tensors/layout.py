@@ -16,7 +16,6 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 from atoll.tensors.frozen import is_same_tensor
@@ -39,7 +38,9 @@ class Layout:
     """Which tensors are merged, and how they are split. The same throughout a run."""
 
     tensors: tuple[TensorSpec, ...]
+    """The name, shape and kind of each merged tensor, in the model's order."""
     fragments: tuple[FragmentLayout, ...]
+    """Each fragment's pieces, in the order of their values. Buffers come last."""
     frozen_digests: Mapping[str, str] = field(default_factory=dict)
     """The digest of each frozen tensor (`frozen.py`), by canonical name. They aren't merged."""
     tile_numel: int = TILE_NUMEL
@@ -65,7 +66,8 @@ class Layout:
         num_fragments: int,
     ) -> Layout:
         """The layout of a model's trained parameters and persistent floating-point buffers."""
-        from atoll.tensors.describe import describe, digest
+        from atoll.tensors.describe import describe
+        from atoll.tensors.frozen_digest import digest
 
         found = describe(model)
         digests = {name: digest(name, tensor) for name, tensor in found.frozen.items()}
@@ -80,7 +82,8 @@ class Layout:
     ) -> Layout:
         """The layout of these tensors. `embeddings` names those that are embeddings.
 
-        `gather` and `scatter_` then take `canonical_tensors(tensors)`.
+        The layout has canonical names. So to copy values with `flat.gather` and `flat.scatter_`,
+        pass them `canonical_tensors(tensors)`.
         """
         from atoll.tensors.describe import specs_of_tensors
 
@@ -97,7 +100,8 @@ class Layout:
     @cached_property
     def tiles(self) -> tuple[tuple[Tile, ...], ...]:
         """The tiles of each fragment."""
-        # Each fragment's first group goes to a different merger, which evens out their work.
+        # A *group* is the tiles that one merger (a worker of the syncer) needs together. Groups are
+        # assigned round-robin, so a different first number for each fragment evens out the work.
         return tuple(
             tiles_of(fragment, self.tile_numel, first_group=number)
             for number, fragment in enumerate(self.fragments)
@@ -109,6 +113,8 @@ class Layout:
 
         This is the most mergers that can share the model on one machine. A learner sends each
         lane's tiles over separate connections, so it needn't know how many mergers there are.
+
+        A model of 64 full tiles has 2 lanes, one of 128 has 4, and one of 256 or more has 8.
         """
         num_tiles, num_lanes = self.numel // self.tile_numel, 1
         while num_lanes < MAX_LANES and num_tiles >= 2 * num_lanes * TILES_PER_LANE:
@@ -167,6 +173,11 @@ class Layout:
     def check(self) -> None:
         """Raise ValueError unless every row is in exactly one fragment, without gaps."""
         _require(self.tile_numel > 0 and not self.tile_numel % ALIGN, "the size of its tiles")
+        self._check_rows()
+        self._check_fragments()
+
+    def _check_rows(self) -> None:
+        """The pieces of each tensor must match it, and cover each of its rows once."""
         specs = {spec.name: spec for spec in self.tensors}
         _require(len(specs) == len(self.tensors), "a tensor is named twice")
         next_row = dict.fromkeys(specs, 0)
@@ -184,6 +195,9 @@ class Layout:
             next_row[piece.name] = piece.row_stop
         for spec in self.tensors:
             _require(next_row[spec.name] == spec.num_rows, f"rows of {spec.name} are missing")
+
+    def _check_fragments(self) -> None:
+        """Each fragment's pieces must follow each other without gaps, with the buffers last."""
         for fragment in self.fragments:
             _require(bool(fragment.pieces), "a fragment is empty")
             offset = 0
@@ -197,51 +211,3 @@ class Layout:
 def _require(holds: bool, what: str) -> None:
     if not holds:
         raise ValueError(what)
-
-
-def first_difference(
-    mine: Layout, theirs: Layout, names: tuple[str, str] = ("this model", "the run")
-) -> str | None:
-    """Describe the first difference between two layouts, for a learner that can't join. Returns
-    None if the fingerprints are equal. `names` are the labels to use for the two layouts.
-    """
-    if mine.fingerprint() == theirs.fingerprint():
-        return None
-    here, there = names
-    for position, (one, other) in enumerate(zip_longest(mine.tensors, theirs.tensors)):
-        if one == other:
-            continue
-        if one is None or other is None or one.name != other.name:
-            missing = _only_in_one(mine, theirs, names)
-            return missing or f"the order differs, starting at tensor {position}"
-        if one.shape != other.shape:
-            return f"{one.name} has shape {one.shape} in {here} and {other.shape} in {there}"
-        if one.kind != other.kind:
-            return f"{one.name} is merged as {one.kind} in {here} and as {other.kind} in {there}"
-        first, second = ("a buffer" if spec.is_buffer else "a parameter" for spec in (one, other))
-        return f"{one.name} is {first} in {here} and {second} in {there}"
-    for name in sorted({*mine.frozen_digests, *theirs.frozen_digests}):
-        if name not in mine.frozen_digests or name not in theirs.frozen_digests:
-            only = here if name in mine.frozen_digests else there
-            return f"the frozen tensor {name} exists only in {only}"
-        if mine.frozen_digests[name] != theirs.frozen_digests[name]:
-            return f"the frozen tensor {name} differs between {here} and {there}"
-    if mine.num_fragments != theirs.num_fragments:
-        count, other_count = mine.num_fragments, theirs.num_fragments
-        return f"there are {count} fragments in {here} and {other_count} in {there}"
-    if mine.tile_numel != theirs.tile_numel:
-        return "the tiles have different sizes: use the same version of Atoll everywhere"
-    pairs = zip(mine.fragments, theirs.fragments, strict=True)
-    index = next(index for index, (one, other) in enumerate(pairs) if one != other)
-    return f"fragment {index} has different rows: use the same version of Atoll everywhere"
-
-
-def _only_in_one(mine: Layout, theirs: Layout, names: tuple[str, str]) -> str:
-    """Describe a tensor that is trained in only one of the two layouts, if there is one."""
-    for one, other, (here, there) in ((mine, theirs, names), (theirs, mine, names[::-1])):
-        known = {spec.name for spec in other.tensors}
-        for spec in one.tensors:
-            if spec.name not in known:
-                state = "frozen" if spec.name in other.frozen_digests else "missing"
-                return f"{spec.name} is trained in {here}, but {state} in {there}"
-    return ""

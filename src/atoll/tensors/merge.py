@@ -1,11 +1,13 @@
 """The arithmetic of a merge: averages the learners' pseudo-gradients, and takes the outer step.
 
 A merger (`syncer/merger/`) calls it for a few *tiles* (chunks of a fragment, see `tiles.py`) at a
-time. It keeps no state and does no I/O. A merge has three stages:
+time, after `measure.py` has measured the pseudo-gradients and `trust.py` has given each a
+coefficient. It keeps no state and does no I/O. The change that it makes to the weights is called
+an *increment*.
 
-    a pseudo-gradient arrives     `measure_tile`  its squared norm, tensor by tensor
-    the round has closed          `products`      inner products: how well the learners agree
-    `trust.py` has weighted them  `MergedTiles`   the merge rule, then the outer step
+    `MergedTiles`      parameters: the merge rule, then the outer step
+    `merged_buffers`   buffers: a plain weighted mean
+    `momentum_after`   rebuilds the outer momentum from earlier increments
 
 There are three merge rules:
 
@@ -26,25 +28,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from math import fsum, inf, sqrt
+from math import fsum, sqrt
 from typing import NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from atoll.tensors.codecs import LARGEST_CODE, chunk_bounds
+from atoll.tensors.codecs import chunk_bounds
 from atoll.tensors.kernels import Kernels, Rates, Term
 from atoll.tensors.lifting import Map, lifted
+from atoll.tensors.measure import STRIP_NUMEL, Measured, measure_tile
 from atoll.tensors.pieces import Piece
 from atoll.tensors.settings import Codec, OuterSettings, Rule
-from atoll.tensors.sizes import BLOCK_NUMEL
 from atoll.tensors.tile_files import TileFile
-from atoll.tensors.tiles import ALIGN, HEADER_BYTES, SAMPLES, Tile, TileSpan
+from atoll.tensors.tiles import Tile, TileSpan
 
-STRIP_NUMEL = 1 << 16
-"""Pseudo-gradients are compared this many values at a time."""
-FLOAT32_MAX = torch.finfo(torch.float32).max
 MAX_SQUARES = 1e60
 """The limit on an increment's squared norm. A larger increment could overflow when a reader adds it
 to the weights, and the merger wouldn't notice, because it never does that addition.
@@ -56,81 +54,28 @@ class MergeError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
-    """A tile's file, and the squared norm of each of its spans (the parts of tensors in it)."""
-
-    file: TileFile
-    squares: tuple[float, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class TiledPseudoGradient:
     """One pseudo-gradient's files for a group of tiles, and its coefficient in the merge."""
 
     tiles: Sequence[Measured]
     coefficient: float
     is_guest: bool = False
-
-
-def measure_tile(kernels: Kernels, tile: Tile, file: TileFile) -> Measured:
-    """Compute the squared norm of each span in a tile's file. If a value is huge, infinite or NaN,
-    at least one of the norms is infinite.
-    """
-    if file.codec in LARGEST_CODE:
-        # A block's squared norm is its squared scale times the sum of its squared integer codes.
-        # In numpy, because every call of torch makes a busy merger switch threads.
-        numel = BLOCK_NUMEL[file.codec]
-        scales = np.frombuffer(file.body, np.float32, tile.size // numel, HEADER_BYTES)
-        if np.abs(scales).max() <= FLOAT32_MAX / (LARGEST_CODE[file.codec] + 1):
-            scales = scales.astype(np.float64)
-            blocks = scales * scales * kernels.code_squares(file).numpy()
-        else:  # a value would overflow, or a scale is NaN
-            blocks = np.full(len(scales), inf)
-    else:
-        numel = ALIGN
-        rows = file.arrays[0].view(-1, ALIGN)
-        norms = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float32)
-        blocks = norms.nan_to_num_(inf, inf).double().square_().numpy()
-    # `blocks` has the squared norm of every `numel` values. Add them up for each span.
-    sums = np.add.reduceat(blocks, [span.at // numel for span in tile.spans])
-    return Measured(file, tuple(sums.tolist()))
-
-
-def peak(file: TileFile) -> float:
-    """The largest absolute value in a file, or a little more."""
-    # The first array holds the values or, in an integer codec, the blocks' scales.
-    return float(file.arrays[0].abs().max()) * (LARGEST_CODE.get(file.codec, 0) + 1)
-
-
-def products(kernels: Kernels, files: Sequence[TileFile], sample: int | None) -> Tensor:
-    """The matrix of inner products between all pairs of files. If `sample` isn't None, the files
-    are divided into `SAMPLES` equal parts, and only the part with that number is used.
-    """
-    first, stop = 0, files[0].size
-    if sample is not None:
-        num_blocks = files[0].size // ALIGN
-        first = num_blocks * sample // SAMPLES * ALIGN
-        stop = num_blocks * (sample + 1) // SAMPLES * ALIGN
-    found = torch.zeros(len(files), len(files), dtype=torch.float64)
-    for start in range(first, stop, STRIP_NUMEL):
-        values = torch.zeros(len(files), min(STRIP_NUMEL, stop - start))
-        for row, file in zip(values, files, strict=True):
-            kernels.add_(row, [(file, 1.0)], start)
-        found += values @ values.T
-    return found
+    """Whether it comes from an untrusted learner."""
 
 
 class _PlacedSpan(NamedTuple):
-    """A span, with the index of its tile in the group, and its own number in that tile."""
+    """A span (the part of one tensor that is in one tile), and where it is in a group of tiles."""
 
-    tile: int
-    number: int
+    tile_index: int
+    index_in_tile: int
     span: TileSpan
 
 
 class MergedTiles:
     """Applies a merge rule to the pseudo-gradients of a group of tiles, such as one large matrix.
     Call `step_` for each tile afterwards, to take the outer optimizer's step.
+
+    `map_strips` is like `map`. Lifting uses it for the parts of a matrix, so it may run in threads.
     """
 
     def __init__(
@@ -144,7 +89,7 @@ class MergedTiles:
         self._kernels = kernels
         self._tiles = tiles
         self._pseudo_gradients = [each for each in pseudo_gradients if each.coefficient]
-        self._factors: dict[Piece, list[float]] = {}
+        self._factors_by_piece: dict[Piece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._lifted_tiles: list[TileFile] = []
         """With `lifted`: the result for each tile."""
@@ -155,7 +100,7 @@ class MergedTiles:
                 self._spans.setdefault(span.piece, []).append(_PlacedSpan(index, number, span))
         if rule == "rda":
             pieces = [piece for piece in self._spans if piece.kind != "embedding"]
-            self._factors = {piece: self._rda_factors(piece) for piece in pieces}
+            self._factors_by_piece = {piece: self._rda_factors(piece) for piece in pieces}
         elif rule == "lifted":
             kinds = ("matrix", "embedding")
             matrices = [piece for piece in self._spans if piece.kind in kinds]
@@ -168,19 +113,19 @@ class MergedTiles:
         tile = self._tiles[index]
         rates = Rates.of(outer)
         out = TileFile.empty(codec, tile.size)
-        if self._factors:  # `rda`: each tensor has its own factors
+        if self._factors_by_piece:  # `rda`: each tensor has its own factors
             for span in tile.spans:
-                terms = self._terms(index, self._factors.get(span.piece))
+                terms = self._terms(index, self._factors_by_piece.get(span.piece))
                 self._kernels.step_(momentum, terms, rates, out, range(span.at, span.end))
         elif self._lifted_tiles:  # `lifted`: the tile is merged already
             terms = [(self._lifted_tiles[index], 1.0)]
             self._kernels.step_(momentum, terms, rates, out, range(tile.size))
         else:  # the mean, which the kernel computes on the way
             self._kernels.step_(momentum, self._terms(index), rates, out, range(tile.size))
-        found = measure_tile(self._kernels, tile, out)
-        if not fsum(found.squares) < MAX_SQUARES:  # not `>=`, which would let a NaN pass
+        increment = measure_tile(self._kernels, tile, out)
+        if not fsum(increment.squares) < MAX_SQUARES:  # not `>=`, which would let a NaN pass
             raise MergeError("the merged work has huge, infinite or NaN values")
-        return found
+        return increment
 
     def _terms(self, index: int, factors: Sequence[float] | None = None) -> list[Term]:
         """The weighted sum for one tile. `factors` replaces the pseudo-gradients' coefficients."""
@@ -190,9 +135,11 @@ class MergedTiles:
 
     def _norm(self, pseudo_gradient: TiledPseudoGradient, piece: Piece) -> float:
         """The norm of one tensor's part of a pseudo-gradient."""
-        return sqrt(
-            fsum(pseudo_gradient.tiles[at.tile].squares[at.number] for at in self._spans[piece])
+        span_squares = (
+            pseudo_gradient.tiles[placed.tile_index].squares[placed.index_in_tile]
+            for placed in self._spans[piece]
         )
+        return sqrt(fsum(span_squares))
 
     def _limit_norm_(self, values: Tensor, piece: Piece) -> None:
         """Scale lifted values down in place, to at most the weighted sum of the pseudo-gradients'
@@ -212,27 +159,26 @@ class MergedTiles:
         Guests keep their coefficient. Otherwise a guest could turn a tensor's direction with
         changes too small for `trust.py` to notice.
         """
-        # `factors` turns each pseudo-gradient into its weighted unit vector. `length` is the
-        # weighted sum of their norms, which the result should have.
+        # `factors` turns each pseudo-gradient into its weighted unit vector.
         spans = self._spans[piece]
-        length = 0.0
+        target_norm = 0.0
         factors = []
         for pseudo_gradient in self._pseudo_gradients:
             norm = self._norm(pseudo_gradient, piece)
             if norm > 1e-30 and not pseudo_gradient.is_guest:
                 factors.append(pseudo_gradient.coefficient / norm)
-                length += pseudo_gradient.coefficient * norm
+                target_norm += pseudo_gradient.coefficient * norm
             else:
                 factors.append(0.0)
-        squares = 0.0  # the squared norm of the sum of those unit vectors
+        direction_squares = 0.0  # the squared norm of the sum of those unit vectors
         for index, _, span in spans:
             terms = self._terms(index, factors)
             for start, stop in chunk_bounds(span.end - span.at):
                 direction = torch.zeros(stop - start)
                 self._kernels.add_(direction, terms, span.at + start)
-                squares += float(direction @ direction)
+                direction_squares += float(direction @ direction)
         # Opposite changes have no direction, only rounding errors. They give no change.
-        stretch = length / squares**0.5 if squares > 1e-10 else 0.0
+        stretch = target_norm / direction_squares**0.5 if direction_squares > 1e-10 else 0.0
         pairs = zip(self._pseudo_gradients, factors, strict=True)
         return [each.coefficient if each.is_guest else factor * stretch for each, factor in pairs]
 
@@ -288,7 +234,8 @@ def momentum_after(
     """Estimate the outer momentum from a tile's last increments, oldest first, for example after a
     restart.
 
-    Solving the two equations in `Rates` for D gives
+    With mu the momentum coefficient, eliminating the pseudo-gradient from the two equations of the
+    outer step (`kernels.Rates`) gives
 
         momentum' = mu / (1 + mu) * momentum + mu^2 / (1 - mu^2) * increment
 

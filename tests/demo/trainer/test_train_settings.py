@@ -20,7 +20,7 @@ from atoll.demo.trainer.settings import (
     words_of,
 )
 from atoll.launcher.config.run_file import table_of
-from atoll.syncer.settings import from_table
+from atoll.syncer.settings_tables import from_table
 
 
 @pytest.mark.parametrize(

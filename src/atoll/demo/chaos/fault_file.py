@@ -33,7 +33,7 @@ from msgspec import Meta
 from atoll.core.settings import SettingsError
 from atoll.demo.chaos.kinds import KINDS, SYNCER, Kind, kind_named
 from atoll.launcher.config.run_file import read_toml, read_with
-from atoll.syncer.settings import from_table
+from atoll.syncer.settings_tables import from_table
 
 # Reading a file checks these limits. The upper one rules out `inf`.
 ZeroOrMore = Annotated[float, Meta(ge=0, le=1e9)]

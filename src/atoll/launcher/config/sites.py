@@ -26,7 +26,8 @@ from atoll.core.placeholders import placeholders_in
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_file import SYNCER_TABLES, parse, read_run_file, read_toml, read_with
 from atoll.simulator import prediction_input
-from atoll.syncer.settings import SyncerSettings, from_table
+from atoll.syncer.settings import SyncerSettings
+from atoll.syncer.settings_tables import from_table
 
 SYNCER = "syncer"
 """The syncer's name, and that of its table."""

@@ -20,8 +20,8 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from atoll.core.settings import SettingsError
-from atoll.tensors.describe import digest
 from atoll.tensors.frozen import FrozenDigest
+from atoll.tensors.frozen_digest import digest
 from atoll.tensors.pieces import QUANTIZED
 
 FIX = (

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from atoll.core.received import WINDOW_BATCHES, Received, is_worth_comparing, window_of
 from atoll.learner.device_scalars import DeviceScalars
-from atoll.tensors.describe import is_sharded
+from atoll.tensors.shards import is_sharded
 
 MOST_VALUES = 2**16
 """A checksum covers only about this many evenly spaced values of a larger tensor."""

@@ -33,8 +33,8 @@ from torch import Tensor
 
 from atoll.core.arithmetic import ceil_div, round_up
 from atoll.learner.distributed.devices import HOST
-from atoll.tensors.describe import is_sharded
 from atoll.tensors.layout import Layout
+from atoll.tensors.shards import is_sharded
 from atoll.tensors.tiles import ALIGN, Tile, TileSpan
 
 Index = TypeVar("Index", int, Tensor)

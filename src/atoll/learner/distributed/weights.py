@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from torch import Tensor, nn
 
 from atoll.learner.distributed.division import Box, Boxes
-from atoll.tensors.describe import is_sharded, local_shard
+from atoll.tensors.shards import is_sharded, local_shard
 
 
 class Weights(Mapping[str, Tensor]):

@@ -36,7 +36,7 @@ from atoll.learner.distributed.ranks import explain_lost_connection
 from atoll.learner.distributed.weights import Weights
 from atoll.learner.errors import JoinError
 from atoll.learner.patching import wrap
-from atoll.tensors.describe import place_of, shape_of
+from atoll.tensors.shards import place_of, shape_of
 
 FLAT_COPIES = (
     "fp32_partitioned_groups_flat",

@@ -28,22 +28,15 @@ from atoll.common.store.log.chain import tile_digest, version_digest
 from atoll.core.ids import USUAL, Coding
 from atoll.tensors import kernels
 from atoll.tensors.codecs import Payload, decode
-from atoll.tensors.merge import (
-    Measured,
-    MergedTiles,
-    MergeError,
-    TiledPseudoGradient,
-    measure_tile,
-    merged_buffers,
-    peak,
-    products,
-)
+from atoll.tensors.measure import Measured, measure_tile, peak, products
+from atoll.tensors.merge import MergedTiles, MergeError, TiledPseudoGradient, merged_buffers
 from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.published import Published
 from atoll.tensors.settings import Codec, MergeSettings, OuterSettings, Rule, codec_of
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import Tile, tiles_of
-from atoll.tensors.trust import Claim, Sums, WorkHistory, judge
+from atoll.tensors.trust import judge
+from atoll.tensors.trust_records import Claim, Sums, WorkHistory
 
 
 @dataclass(frozen=True, slots=True)

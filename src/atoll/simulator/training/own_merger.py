@@ -30,7 +30,7 @@ from atoll.tensors.merge import (
 from atoll.tensors.pieces import Piece
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.tensors.tile_files import unpack_
-from atoll.tensors.trust import WorkHistory
+from atoll.tensors.trust_records import WorkHistory
 
 MergeFunction = Callable[[Tensor, Tensor, str], Tensor]
 """Takes a tensor's stacked pseudo-gradients, their weights and its name. Returns the merged one."""

@@ -51,13 +51,14 @@ from atoll.simulator.training.task import Loop, Task, copy_of
 from atoll.simulator.world import World
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors.codecs import decode, encode
-from atoll.tensors.describe import describe, num_values, tensors_of
+from atoll.tensors.describe import describe, tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge import MergeError
 from atoll.tensors.settings import Start, codec_of
+from atoll.tensors.shards import num_values
 from atoll.tensors.start import start_of, varied_among
-from atoll.tensors.trust import WorkHistory
+from atoll.tensors.trust_records import WorkHistory
 
 
 @dataclass(slots=True)

@@ -52,16 +52,13 @@ from atoll.syncer.merger.orders import (
 from atoll.tensors import Layout
 from atoll.tensors.codecs import as_uint8, encode_range
 from atoll.tensors.fastest import FASTEST
+from atoll.tensors.measure import Measured, measure_tile, peak, products
 from atoll.tensors.merge import (
-    Measured,
     MergedTiles,
     MergeError,
     TiledPseudoGradient,
-    measure_tile,
     merged_buffers,
     momentum_after,
-    peak,
-    products,
 )
 from atoll.tensors.raw_bytes import fresh_bytes
 from atoll.tensors.settings import uplink_codecs

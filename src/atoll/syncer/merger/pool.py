@@ -45,7 +45,7 @@ from atoll.syncer.merger.orders import (
 from atoll.syncer.merger.process import MergerProcess, import_merger
 from atoll.tensors import Layout
 from atoll.tensors.settings import Codec
-from atoll.tensors.trust import Sums
+from atoll.tensors.trust_records import Sums
 from atoll.threads import OnCrash, new_thread
 
 OWN_PROCESS_TILES = 32

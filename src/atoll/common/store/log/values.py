@@ -45,7 +45,7 @@ from atoll.common.store.log.chain import (
 )
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.fastest import FASTEST
-from atoll.tensors.merge import Measured, measure_tile
+from atoll.tensors.measure import Measured, measure_tile
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.start import is_varied
