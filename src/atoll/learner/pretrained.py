@@ -13,10 +13,8 @@ from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.weights import Weights, modules_of
 from atoll.learner.local_model import LocalModel
 from atoll.tensors import Layout
-from atoll.tensors.describe import (
-    num_values,
-)
 from atoll.tensors.settings import Start
+from atoll.tensors.shards import num_values
 from atoll.tensors.start import is_norm, start_of, varied_among
 
 

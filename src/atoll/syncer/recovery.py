@@ -23,7 +23,8 @@ from atoll.core.syncer.core import SyncerCore
 from atoll.syncer import SyncerError
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
-from atoll.syncer.settings import AUTO, SyncerSettings
+from atoll.syncer.settings import SyncerSettings
+from atoll.syncer.settings_tables import AUTO
 from atoll.tensors import Layout
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import coding_sizes, encoded_bytes

@@ -8,10 +8,7 @@ from typing import Any, TypeVar, get_args, get_type_hints
 
 import msgspec
 
-from atoll.core.settings import (
-    SettingsError,
-    refuse_unknown,
-)
+from atoll.core.settings import SettingsError, refuse_unknown
 
 AUTO = "auto"
 """As a value in [merge] or [outer], this lets Atoll choose."""

@@ -63,7 +63,7 @@ class Checked(Struct, frozen=True):
 
 
 class Measures(Struct, frozen=True):
-    """A merger's part of `trust.Sums`, for each of its tiles. The syncer adds them up, so that
+    """A merger's part of `trust_records.Sums`, per tile. The syncer adds them up, so that
     the result doesn't depend on the number of mergers.
     """
 
@@ -74,7 +74,7 @@ class Measures(Struct, frozen=True):
 
 
 class UploadTerm(Struct, frozen=True):
-    """An upload to merge, with its coefficients for parameters and buffers (`trust.Verdict`)."""
+    """An upload to merge, with its coefficients from a `trust_records.Verdict`."""
 
     upload: int
     parameters: float
@@ -109,7 +109,7 @@ class MergerCalls(Protocol):
 
     def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
         """Compute the norms and inner products of complete uploads. `sample` selects a subset of
-        the values for the products (see `merge.products`).
+        the values for the products (see `measure.products`).
         """
 
     def merge(self, order: MergeOrder) -> Saved:
