@@ -20,7 +20,7 @@ from _growth import Growth
 from _picture import draw
 from _syncer import busy_cores_s
 
-from atoll.cli.up import show_run
+from atoll.cli.display import show_run
 from atoll.demo.chaos.campaign import Campaign
 from atoll.demo.chaos.fault_file import FaultFile, StormSettings, faults_of, read_fault_file
 from atoll.demo.file import DemoFile, read_demo_file

@@ -21,8 +21,9 @@ from _common import machine, write_results
 from _scripted import EncodedPseudoGradient, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.endpoint import endpoint_of
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.protocol.constants import HISTORY
 from atoll.common.protocol.invite import Invite
 

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.cli.display import RunDisplay, show_report, view
+from atoll.cli.demo_report import show_report
+from atoll.cli.display import RunDisplay, view
 from atoll.cli.headline import data_lines
 from atoll.core.troubles import MISSING, sentence
 from atoll.demo.report import Fault, Report

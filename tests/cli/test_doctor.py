@@ -15,7 +15,7 @@ from rich.console import Console
 import warm
 from atoll.cli import doctor as doctor_module
 from atoll.cli import main
-from atoll.cli.doctor import Finding
+from atoll.cli.finding import Finding
 
 
 def run(*options: str) -> int:

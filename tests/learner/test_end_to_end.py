@@ -16,8 +16,9 @@ from torch import nn
 
 import atoll
 import forked
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.endpoint import endpoint_of
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import Invite, invite_to, write_invite
 from atoll.common.protocol.passes import new_secret

@@ -18,8 +18,9 @@ from aiohttp import web
 
 import forked
 from atoll.common.links import RefusedError
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.endpoint import endpoint_of
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import PROTOCOL, PROTOCOL_HEADER
 from atoll.common.protocol.invite import invite_to

@@ -117,7 +117,8 @@ def _print_error(arguments: list[str], error: Exception, message: str, fix: str)
     else:
         output = str(getattr(error, "output", "")).rstrip()
         if output:
-            print(*(f"  | {line}" for line in output.splitlines()[-30:]), sep="\n", file=sys.stderr)
+            last_lines = output.splitlines()[-30:]
+            print(*(f"  | {line}" for line in last_lines), sep="\n", file=sys.stderr)
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
         for row in getattr(error, "table", ()):
             print(f"  {row}", file=sys.stderr)
@@ -152,6 +153,7 @@ def build_app(arguments: Sequence[str]) -> typer.Typer:
         pretty_exceptions_enable=False,
     )
     app.callback()(_options)
+    # The first argument that names a command; empty for a plain `atoll --help`.
     requested = next((argument for argument in arguments if argument in (*COMMANDS, *HIDDEN)), "")
     if requested in HIDDEN:
         app.command(requested, hidden=True)(load(requested))
@@ -159,8 +161,8 @@ def build_app(arguments: Sequence[str]) -> typer.Typer:
         for name, line in commands.items():
             function = load(name) if name == requested else _not_loaded
             text = _help_of(function)
-            kind = _CommandWithTrainingCommand if name in ("up", "run") else TyperCommand
-            app.command(name, cls=kind, short_help=line, help=text, rich_help_panel=group)(function)
+            cls = _CommandWithTrainingCommand if name in ("up", "run") else TyperCommand
+            app.command(name, cls=cls, short_help=line, help=text, rich_help_panel=group)(function)
     return app
 
 

@@ -12,8 +12,8 @@ from typing import Annotated
 import typer
 
 from atoll.cli.demo import finish
+from atoll.cli.display import show_run
 from atoll.cli.output import JsonLines
-from atoll.cli.up import show_run
 from atoll.demo.chaos.fault_file import faults_of, read_fault_file
 from atoll.demo.file import read_demo_file
 from atoll.launcher.config.run_folder import RUNS

@@ -14,9 +14,9 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.display import show_report
+from atoll.cli.demo_report import show_report
+from atoll.cli.display import show_run
 from atoll.cli.output import JsonLines, OpensDashboard, print_json, table_console
-from atoll.cli.up import show_run
 from atoll.demo.file import read_demo_file
 from atoll.demo.report import Report
 from atoll.demo.session import Session

@@ -4,15 +4,22 @@
 a process, such as a crash) once, and keeps a live view of the run's state below the incidents. If
 standard error is redirected, it prints a line for every 10% of progress instead of the live view.
 
-`show_report` prints the final report of a demo or a chaos test.
+Commands call `show_run`, which feeds a run's updates to such a display.
+
+The state "unknown" means that the syncer (the run's coordinator) doesn't answer. Its last status is
+then out of date, so the numbers in it are mostly left out.
 """
 
 from __future__ import annotations
 
 import math
+import signal
 import time
-from statistics import median
-from typing import Self
+import webbrowser
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager
+from types import FrameType
+from typing import NoReturn, Self
 
 from rich.console import Console, Group
 from rich.live import Live
@@ -21,17 +28,19 @@ from rich.table import Table
 from rich.text import Text
 
 from atoll.cli.headline import HEALTH_COLOURS, MAX_SITES, metric_lines, truncated
-from atoll.cli.quantities import megabytes, short_duration
+from atoll.cli.output import print_json
+from atoll.cli.quantities import short_duration
 from atoll.common.observe.account import account_in
 from atoll.common.observe.held_out import HELD_OUT
 from atoll.common.observe.status import is_at_rest
 from atoll.core.states import AWAY, BUSY, LIVE
-from atoll.demo.report import Fault, Report
 from atoll.launcher.progress import Progress
+from atoll.launcher.up import Launch
 
 BAR_COLUMNS = 30
-SITE_STATES = {LIVE: "training", BUSY: "pausing", AWAY: "away"}
-LAST_LINE_S = 10.0
+SITE_STATE_LABELS = {LIVE: "training", BUSY: "pausing", AWAY: "away"}
+"""What to show for each state that the syncer reports for a site."""
+OUTPUT_LINE_INTERVAL_S = 10.0
 """With redirected output, a starting site's latest output line is printed at most this often."""
 
 
@@ -42,11 +51,13 @@ class RunDisplay:
         self.console = Console(stderr=True)
         self._live = Live(console=self.console, refresh_per_second=2)
         self._stage = StartupStage("")
+        """The startup stage that was shown last."""
         self._num_incidents_shown = 0
+        """How many of `Progress.incidents` were printed. That list only grows."""
         # The remaining fields keep redirected output from repeating itself.
         self._printed_tenths: int | None = None
         """The progress in the last progress line, in tenths of the run."""
-        self._why_unknown = ""
+        self._printed_why_unknown = ""
         """The last printed reason why the run's state is unknown."""
         self._printed_lines: dict[str, tuple[str, float]] = {}
         """By site: the last output line that was printed, and when."""
@@ -73,7 +84,7 @@ class RunDisplay:
         """Print the latest output line of each site that is still starting, if it has changed."""
         for name, line in progress.last_lines.items():
             before, printed_s = self._printed_lines.get(name, ("", -math.inf))
-            if line != before and time.monotonic() > printed_s + LAST_LINE_S:
+            if line != before and time.monotonic() > printed_s + OUTPUT_LINE_INTERVAL_S:
                 self._printed_lines[name] = (line, time.monotonic())
                 self.console.print(Text(f"{name} | {line}"), soft_wrap=True)
 
@@ -84,9 +95,9 @@ class RunDisplay:
         if self._printed_tenths is None and tenths == 10:
             return  # the run had already ended: the command will extend it, or print its summary
         if progress.health.get("state") == "unknown":  # the syncer doesn't answer: say why, once
-            if progress.health["why"] != self._why_unknown:
-                self._why_unknown = progress.health["why"]
-                self.console.print(Text(f"unknown: {self._why_unknown}"), soft_wrap=True)
+            if progress.health["why"] != self._printed_why_unknown:
+                self._printed_why_unknown = progress.health["why"]
+                self.console.print(Text(f"unknown: {self._printed_why_unknown}"), soft_wrap=True)
             return
         if progress.status.get("length") == "unknown":
             return  # without a length, a percentage would mean nothing
@@ -165,19 +176,22 @@ def _site_lines(progress: Progress) -> list[str]:
         return []
     is_known = progress.health.get("state") != "unknown"
     learners = progress.status.get("learners", {}) if is_known else {}
-    account = account_in(progress.status)
+    account = account_in(progress.status)  # how much each site has contributed
     lines = []
     names = sorted({*progress.parts, *learners})[:MAX_SITES]
+    name_width = max(map(len, names), default=0)
     for name in names:
         learner = learners.get(name, {})
         # Until a site has joined, only its machine knows what it is doing, such as "queued".
-        doing = progress.parts.get(name) or SITE_STATES.get(learner.get("state", ""), "running")
-        words = [f"  {name:<{max(map(len, names))}}", f"{doing:<10}"]
+        doing = progress.parts.get(name) or SITE_STATE_LABELS.get(
+            learner.get("state", ""), "running"
+        )
+        words = [f"  {name:<{name_width}}", f"{doing:<10}"]
         if account.share_of(name):
             words.append(f"{account.share_of(name):4.0%} of the training")
         if learner.get("step_s") and learner["state"] != AWAY:
             words.append(f"{learner['step_s']:.2f} s a step")
-            if "loss" in learner["figures"]:
+            if "loss" in learner["figures"]:  # the metrics that its trainer reports
                 words.append(f"loss {learner['figures']['loss']:.4g}")
         lines.append("  ".join(words))
     return lines
@@ -191,78 +205,42 @@ def _time_and_loss(progress: Progress) -> list[str]:
     words = [f"{short_duration(left_s)} left"] if left_s is not None else []
     if not math.isnan(progress.loss):  # only a demo evaluates the merged model itself
         return [*words, f"held-out {progress.loss:.3f}"]
-    for label, names in (("loss", ("loss",)), ("held-out", HELD_OUT)):
-        loss = progress.sites_mean(*names)
+    for label, metric_names in (("loss", ("loss",)), ("held-out", HELD_OUT)):
+        loss = progress.sites_mean(*metric_names)
         if loss is not None:
             words.append(f"{label} {loss:.4g}")
     return words
 
 
-def show_report(console: Console, report: Report) -> None:
-    """Print the final report as a table. `Report` explains the metrics."""
-    table = Table(title=f"run '{report.run}'", title_justify="left", show_header=False)
-    # `bytes_data_parallel` is the traffic in one direction.
-    ratio = 2 * report.bytes_data_parallel / max(1, report.bytes_up + report.bytes_down)
-    worse = f", WORSE than its best, {report.loss_best:.3f}" if report.is_ruined else ""
-    loss = f"{report.loss_first:.3f} -> {report.loss_last:.3f} nats per token{worse}"
-    rows = [
-        ("held-out loss", loss),
-        ("data", _data(report)),
-        ("goodput", _goodput(report)),
-        ("participation", f"{report.participation:.1%} of live sites in an average merge"),
-        ("tokens", _tokens(report)),
-        ("merges", f"{report.merges} in {report.seconds:.0f} s"),
-        ("faults", _faults(report)),
-        ("ledger", "balanced" if report.ledger_balanced else "NOT BALANCED"),
-        ("tapes", "verified" if report.verified else f"FAILED: {', '.join(report.checks_failed)}"),
-        ("bytes", f"{megabytes(report.bytes_up)} up, {megabytes(report.bytes_down)} down"),
-        (
-            "data-parallel",
-            f"{megabytes(report.bytes_data_parallel)} each way: {ratio:.0f} times as much",
-        ),
-        ("run folder", report.run_dir),
-    ]
-    for name, text in rows:
-        table.add_row(name, text)
-    console.print(table)
+def show_run(
+    updates: Generator[Progress, None, None], as_json: bool, to_open: Launch | None = None
+) -> None:
+    """Show a run's updates until they end. `atoll demo` and `atoll chaos` use this too.
 
-
-def _tokens(report: Report) -> str:
-    share = report.tokens_merged / max(1, report.tokens_trained)
-    return f"{report.tokens_merged:,} merged of {report.tokens_trained:,} trained ({share:.0%})"
-
-
-def _goodput(report: Report) -> str:
-    return f"{report.goodput:.1%} of the sites' time went into merged steps"
-
-
-def _data(report: Report) -> str:
-    if not report.data_passes and not report.repeated_items:
-        return report.data
-    epochs = "1 full epoch" if report.data_passes == 1 else f"{report.data_passes} full epochs"
-    return f"{report.data}; {epochs}, {report.repeated_items:,} samples repeated"
-
-
-def _faults(report: Report) -> str:
-    """The number of healed faults, then a line for each kind of fault.
-
-    A fault has *healed* once new work from its target was merged. A negative time means never.
+    If `to_open` is given, its dashboard is opened in a browser as soon as it is available.
     """
-    if not report.fault_list:
-        return "none"
-    kinds: dict[str, list[Fault]] = {}
-    for fault in report.fault_list:
-        kinds.setdefault(fault.kind, []).append(fault)
-    lines = [f"{report.healed} of {report.faults} healed"]
-    for kind, faults in kinds.items():
-        healed_s = [fault.heal_s for fault in faults if fault.heal_s >= 0]
-        text = f"{kind} of {faults[0].who}" if len(faults) == 1 else f"{kind} x {len(faults)}"
-        if healed_s:
-            text += f": merged again after {median(healed_s):.1f} s"
-        if len(healed_s) < len(faults):
-            text += f", {len(faults) - len(healed_s)} NOT healed"
-        skipped = sum(fault.at_s < 0 for fault in faults)
-        if skipped:
-            text += f" ({skipped} skipped, because the target was gone)"
-        lines.append(text)
-    return "\n".join(lines)
+    with _stopped_by_sigterm(), closing(updates), RunDisplay() as display:
+        for progress in updates:
+            if to_open is not None and to_open.dashboard:
+                webbrowser.open(to_open.dashboard)
+                to_open = None
+            display.show(progress)
+            if as_json:
+                state = {"event": "progress", "phase": progress.phase, "share": progress.share}
+                print_json({**state, "trained": progress.trained, "running": progress.running})
+        display.show(progress)  # the same object may have changed after it was last yielded
+
+
+@contextmanager
+def _stopped_by_sigterm() -> Iterator[None]:
+    """Make SIGTERM end this command cleanly, as Ctrl-C does. A second SIGTERM is ignored."""
+
+    def stop(number: int, _: FrameType | None) -> NoReturn:
+        signal.signal(number, signal.SIG_IGN)
+        raise SystemExit(128 + number)  # the shell's convention for death by a signal
+
+    before = signal.signal(signal.SIGTERM, stop)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)

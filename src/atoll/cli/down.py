@@ -1,44 +1,34 @@
 """`atoll down`: end a run, download its model and files, and clean up.
 
-`launcher/down.py` does the work, and deletes nothing until the downloads are verified. This module
-finds the run from the command's arguments, and prints the results. `atoll logs`, `atoll export` and
-`atoll up --new` reuse `launched_run` and `take_down`.
+A `Teardown` (`launcher/down.py`) does the work, and deletes nothing until the downloads are
+verified. This module prints the results. `atoll up --new` reuses `take_down`.
 
 A *part* is the run's syncer (its coordinator) or one of its training sites. A *place* is where a
-part runs, such as `ssh://me@box`; variables called `on` hold a place. In a `FoundRun`, `found`
-has the parts at each place that has answered, and `failed_places` the error of each place that
-couldn't be reached or cleaned up.
+part runs, such as `ssh://me@box`.
 """
 
 from __future__ import annotations
 
 import sys
-from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from atoll.cli.headline import headline, next_step, summary_lines
+from atoll.cli.launched_run import launched_run
 from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json
 from atoll.cli.summary import is_over, json_summary
 from atoll.cli.watch import status_line
 from atoll.common.observe.status import outcome_in
-from atoll.common.store.log.entries import checked_name
-from atoll.common.store.places import checked_place
 from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import (
-    RunFolder,
-    file_of_run,
-    folder_named,
-    invite_at,
     watcher_at,
 )
-from atoll.launcher.config.sites import HERE, read_sites
+from atoll.launcher.config.sites import HERE
 from atoll.launcher.down import ExportOptions, Teardown
-from atoll.launcher.engines import engine_at
-from atoll.launcher.found_run import FoundRun, found_run
+from atoll.launcher.found_run import FoundRun
 from atoll.launcher.graceful_end import end_and_wait
 
 
@@ -82,55 +72,11 @@ def down(
             raise SettingsError("an invite can only end a run: add --only-stop, or pass its folder")
         _stop_with_invite(Path(run), as_json)
         return
-    with launched_run(run, sites, directory, at) as found:
+    with launched_run(run, sites, directory, at) as launched:
         if only_stop:
-            _stop(found, as_json)
+            _stop(launched, as_json)
         else:
-            take_down(found, options, discard, as_json)
-
-
-def launched_run(
-    run: str, sites: list[str] | None, directory: Path | None, at: str = ""
-) -> AbstractContextManager[FoundRun]:
-    """Find a run and its parts. `run` is the run's file, name or folder, as the user typed it.
-
-    Normally the run's folder records the places. If that folder is lost, they come from the run
-    file, or from `sites` (--site) and `at` (--at, the bucket or shared folder).
-    """
-    name = run
-    places = [site.strip().partition(" ")[0] for site in sites or ()]  # --site 'PLACE ARGS'
-    # `root` is the run's folder, if one exists. A run file is only read if there is no such folder,
-    # or if the user has passed a file.
-    candidates = [directory] if directory else [folder_named(run).root, Path(run)]
-    root = next((root for root in candidates if RunFolder(root).invite.exists()), None)
-    run_file = file_of_run(run, directory) if root is None or Path(run).is_file() else None
-    if run_file is not None:
-        file = read_sites(run_file, run_file.stem)
-        name = file.name
-        at = at or file.launch.at
-        has_recorded_places = RunFolder(directory or folder_named(name).root).places_file.exists()
-        if not has_recorded_places:
-            places += [table.on for table in (file.syncer, *file.sites) if table.on]
-    elif root == Path(run):  # `run` is a folder, whose name may differ from the run's name
-        name = invite_at(root).run
-    folder = _checked_folder(run, name, root or directory)
-    # A cluster's syncer may be on its login node, which is a place of its own.
-    syncer_places = [engine_at(place, name, folder).syncer_on for place in places]
-    places += [on for on in syncer_places if on != HERE]
-    store = f"{checked_place(at)}/{name}" if at else ""
-    return found_run(name, folder, known=places, store=store)
-
-
-def _checked_folder(run: str, name: str, root: Path | None) -> RunFolder:
-    """The run's folder: `root`, or the default for `name`. Raises if another run is in it."""
-    try:
-        folder = RunFolder(root or folder_named(checked_name(name)).root)
-    except ValueError:  # `run` isn't a valid name, so the user must have meant a file
-        raise SettingsError(f"there is no file {run}: pass the run's file or name") from None
-    if folder.invite.exists() and invite_at(folder.invite).run != name:
-        raise SettingsError(f"{folder.root} isn't the folder of run {name!r}: correct --dir")
-    folder.check_version()
-    return folder
+            take_down(launched, options, discard, as_json)
 
 
 def warn(text: str) -> None:
@@ -138,13 +84,13 @@ def warn(text: str) -> None:
     print(text, file=sys.stderr)
 
 
-def _stop(found: FoundRun, as_json: bool) -> None:
+def _stop(run: FoundRun, as_json: bool) -> None:
     """End a run, and stop its parts. Exits with 1 if a part may still be running."""
-    with found.folder.locked():
-        poll = Teardown(found, say=warn).stop()
-    _print_end(poll, found.name, found.folder.root, as_json)
-    _warn_of_left_parts(found)
-    if found.failed_places:
+    with run.folder.locked():
+        poll = Teardown(run, say=warn).stop()
+    _print_end(poll, run.name, run.folder.root, as_json)
+    _warn_of_failed_places(run)
+    if run.failed_places:
         raise typer.Exit(1)
 
 
@@ -155,6 +101,7 @@ def _stop_with_invite(path: Path, as_json: bool) -> None:
 
 
 def _print_end(poll: Poll, name: str, path: Path, as_json: bool) -> None:
+    """Print the result of --only-stop. `path` is the run's folder or invite."""
     if as_json:
         print_json(json_summary(poll, name))
     elif is_over(poll):
@@ -163,49 +110,61 @@ def _print_end(poll: Poll, name: str, path: Path, as_json: bool) -> None:
         print(f"run {name!r} is stopped\n{next_step(path)}")
 
 
-def take_down(found: FoundRun, options: ExportOptions, discards: bool, as_json: bool) -> None:
+def take_down(run: FoundRun, options: ExportOptions, discards: bool, as_json: bool) -> None:
     """End, fetch and delete a run. Exits with 1 if anything is left to do."""
-    with found.folder.locked():
-        teardown = Teardown(found, say=warn)
+    with run.folder.locked():
+        teardown = Teardown(run, say=warn)
         if options.out is not None:
             teardown.check_out(options.out)
         teardown.end(options, discards)
-    # Machines that the user rents keep costing money after their parts have stopped.
-    with_parts = [on for on, parts in found.found.items() if parts]
-    used = dict.fromkeys([*with_parts, *teardown.left_off])  # and places dropped from the run
-    rented = [on for on in used if on != HERE and found.places[on].is_always_paid]
+    rented = _rented_places(teardown)
     if as_json:
-        left = {
-            on: {"parts": found.names_at(on), "why": why} for on, why in found.failed_places.items()
-        }
-        print_json(
-            {
-                "command": "down",
-                "model": str(teardown.model or ""),
-                "outcome": outcome_in(teardown.status),
-                "output": str(teardown.output or ""),
-                "kept": teardown.kept,
-                "cut_off": teardown.cut_off,
-                "why": "; ".join(teardown.problems),
-                "left": left,
-                "still_on": rented,
-            }
-        )
+        print_json(_json_document(teardown, rented))
     else:
         _print_results(teardown, discards)
         if rented:
             names = ", ".join(rented)
             print(f"Atoll can't switch off {names}: end any rental yourself")
-    if teardown.problems or found.failed_places:
+    if teardown.problems or run.failed_places:
         raise typer.Exit(1)
+
+
+def _rented_places(teardown: Teardown) -> list[str]:
+    """The run's places that keep costing money after their parts have stopped."""
+    run = teardown.run
+    parts_by_place = run.found
+    current_places = [place for place, parts in parts_by_place.items() if parts]
+    former_places = teardown.left_off  # the user has dropped them from the run
+    places = dict.fromkeys([*current_places, *former_places])
+    return [place for place in places if place != HERE and run.places[place].is_always_paid]
+
+
+def _json_document(teardown: Teardown, rented: list[str]) -> dict[str, Any]:
+    """What `--json` prints."""
+    run = teardown.run
+    failed_places = {
+        place: {"parts": run.names_at(place), "why": why}
+        for place, why in run.failed_places.items()
+    }
+    return {
+        "command": "down",
+        "model": str(teardown.model or ""),
+        "outcome": outcome_in(teardown.status),
+        "output": str(teardown.output or ""),
+        "kept": teardown.kept,  # sentences about files that were neither downloaded nor deleted
+        "cut_off": teardown.cut_off,  # sites whose training command didn't finish
+        "why": "; ".join(teardown.problems),
+        "left": failed_places,  # they couldn't be reached or cleaned up, so parts may still run
+        "still_on": rented,
+    }
 
 
 def _print_results(teardown: Teardown, discards: bool) -> None:
     """Say where the model and the files are, and what is left to do."""
-    found = teardown.run
+    run = teardown.run
     if teardown.status.get("phase") == "ended":
-        print(f"run {found.name!r} {headline(teardown.status)}")
-    for line in summary_lines(teardown.status, teardown.best):
+        print(f"run {run.name!r} {headline(teardown.status)}")
+    for line in summary_lines(teardown.status, best_checkpoint=teardown.best):
         print(line)
     if teardown.model:
         print(f"the model is in {teardown.model}, and verified. It is the run's last one")
@@ -227,15 +186,15 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     if teardown.problems:
         what = "clean up anyway" if teardown.model else "give up the model"
         warn(f"Nothing was deleted: repeat this command, or {what} with `atoll down --discard`")
-    _warn_of_left_parts(found)
-    if found.failed_places and found.folder.root.exists():
-        warn(f"if those machines are gone for good, delete {found.folder.root}")
-    if not (teardown.problems or found.failed_places):
-        print(f"run {found.name!r} is down" + (", and its model was discarded" if discards else ""))
+    _warn_of_failed_places(run)
+    if run.failed_places and run.folder.root.exists():
+        warn(f"if those machines are gone for good, delete {run.folder.root}")
+    if not (teardown.problems or run.failed_places):
+        print(f"run {run.name!r} is down" + (", and its model was discarded" if discards else ""))
 
 
-def _warn_of_left_parts(found: FoundRun) -> None:
+def _warn_of_failed_places(run: FoundRun) -> None:
     """Warn about each place that couldn't be reached or cleaned up."""
-    for on, why in found.failed_places.items():
-        names = ", ".join(found.names_at(on)) or "anything"
-        warn(f"atoll: {names} on {on} may still cost money: {why}")
+    for place, why in run.failed_places.items():
+        names = ", ".join(run.names_at(place)) or "anything"
+        warn(f"atoll: {names} on {place} may still cost money: {why}")

@@ -53,6 +53,7 @@ def headline_parts(status: Status) -> tuple[str, str]:
         return state, _final_totals(status)
     if state == "unknown":  # the syncer doesn't answer, so the status is an old one
         return f"unknown, last at {health['progress']:.0%}", health["why"]
+    # "stopped" means that nothing is being merged, although the run hasn't ended.
     text = state
     if state in ("degraded", "stopped") and health["for_s"] >= 1:
         text += f" for {short_duration(health['for_s'])}"
@@ -70,7 +71,7 @@ def _final_totals(status: Status) -> str:
 
     Unless the run completed normally, the reason why it ended is appended.
     """
-    text = _merged_work(status)
+    text = _merged_of_budget(status)
     if took_s := account_in(status).took_s:
         text += f" in {short_duration(took_s)}"
     if status.get("cost"):
@@ -83,9 +84,9 @@ def _final_totals(status: Status) -> str:
     return text if ended_normally else f"{text}: {status['health']['why']}"
 
 
-def _merged_work(status: Status) -> str:
+def _merged_of_budget(status: Status) -> str:
     """How much was merged: "500 steps merged", or "300 of 500 steps merged (60%)" if not all."""
-    if status.get("budget_steps") or status.get("merged_steps"):
+    if status.get("budget_steps") or status.get("merged_steps"):  # the run is counted in steps
         merged, budget, unit = status["merged_steps"], status["budget_steps"], "steps"
     else:
         merged, budget, unit = status["merged"], status["budget"], "tokens"
@@ -110,7 +111,7 @@ def summary_lines(status: Status, best_checkpoint: str = "") -> list[str]:
     lines = _site_and_cost_lines(account)
     # A run that was resumed from a copy of its model has lost its earlier counts.
     if status.get("trained") and not status.get("has_earlier_run"):
-        lines.append(_kept_work(status))
+        lines.append(_share_in_model(status))
     # A comparison with one machine only makes sense if the sites have split one machine's job.
     if outcome_in(status) == "complete" and status.get("is_work_divided"):
         lines.append(account.comparison(short_duration))
@@ -123,7 +124,7 @@ def summary_lines(status: Status, best_checkpoint: str = "") -> list[str]:
 def _site_and_cost_lines(account: Account) -> list[str]:
     """Each site's share of the training and its cost, largest share first, then all other costs."""
     lines = []
-    if account.work:
+    if account.work:  # without any merged work, there are no shares
         names = sorted(account.sites, key=account.share_of, reverse=True)[:MAX_SITES]
         width = max(map(len, names), default=0)
         for name in names:
@@ -137,7 +138,7 @@ def _site_and_cost_lines(account: Account) -> list[str]:
     return lines
 
 
-def _kept_work(status: Status) -> str:
+def _share_in_model(status: Status) -> str:
     """A sentence that says how much of the sites' training is in the model."""
     text = f"{share_merged(status)} of what the sites trained is in the model"
     # "epoch" counts the syncer's starts. If the syncer has restarted, some training from just
@@ -200,7 +201,7 @@ def metric_lines(status: Status) -> list[str]:
     sites_line = f"{status['live']} of {expected} sites live{busy}, {merges} merges"
     traffic = status["counts"]  # as the syncer sees it, so the sites' uploads come in
     up, down = megabytes(traffic["bytes_in"]), megabytes(traffic["bytes_out"])
-    work_line = f"{_work(status)}; {up} up, {down} down"
+    work_line = f"{_work_so_far(status)}; {up} up, {down} down"
     if status.get("cost"):
         work_line += f", cost {status['cost']:.2f}"
     if status["repeated_items"]:
@@ -208,14 +209,16 @@ def metric_lines(status: Status) -> list[str]:
     return [sites_line, work_line]
 
 
-def _work(status: Status) -> str:
+def _work_so_far(status: Status) -> str:
     """How much was trained: in tokens if the run's budget is in tokens, otherwise in steps."""
     if status.get("budget_steps") or status.get("length") == "unknown":
         steps = status["merged_steps"]
         share = f", {share_merged(status)} of those trained" if steps else ""
         return f"{short_count(steps)} steps merged{share}"
-    speed = short_count(round(status["health"]["tokens_per_s"]))
-    return f"{short_count(status['trained'])} tokens, {share_merged(status)} merged, {speed}/s"
+    tokens_per_s = short_count(round(status["health"]["tokens_per_s"]))
+    return (
+        f"{short_count(status['trained'])} tokens, {share_merged(status)} merged, {tokens_per_s}/s"
+    )
 
 
 def truncated(line: str) -> Text:
@@ -234,7 +237,7 @@ def next_step(run: Path) -> str:
     The syncer exits when the run ends, so an invite is no longer enough to export the model. The
     export needs the run's folder or bucket.
     """
-    if run.parent == RUNS:
+    if run.parent == RUNS:  # `atoll up` keeps its runs there
         return f"next: atoll down {run.name}"
     place = address_of(run)
     if run.is_dir() or is_bucket(place):

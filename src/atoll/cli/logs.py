@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.down import launched_run
+from atoll.cli.launched_run import launched_run
 from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json
 from atoll.core.settings import SettingsError
 from atoll.launcher.engines.calls import EngineError, printable

@@ -7,6 +7,10 @@ file with their addresses and a credential.
 Before it starts the syncer (`syncer/main.py`), this module checks that the run file agrees with the
 invite and, for a resumed run, with the saved settings. In a *shared* run (`RunFolder.is_shared`),
 sites reach the syncer through a bucket or shared folder, so addresses and ports aren't checked.
+
+                the run is new                          the run has started
+    active      check the invite, save the settings     use the saved settings
+    standby     an error, unless the run is shared      use the saved settings
 """
 
 from __future__ import annotations
@@ -71,39 +75,42 @@ def syncer(
     if run_file.is_dir():
         run_file = _settings_file_in(RunFolder(run_file))
     RunFolder(directory or run_file.parent).check_version()  # first: old settings may be invalid
-    run = read_settings(run_file, run_file.stem)
+    settings = read_settings(run_file, run_file.stem)
     folder = _folder_of_run(run_file, directory or run_file.parent)
     if standby:
-        run = _prepare_standby(folder, run, host, port)
+        settings = _prepare_standby(folder, settings, host, port)
     else:
-        run = _prepare_active(folder, run, host, port, as_json)
+        settings = _prepare_active(folder, settings, host, port, as_json)
 
     # A standby may start while the store is down, so don't ask the store whether the run is new.
     options = folder.syncer_options(new=not standby and folder.is_new)
+    # Where `atoll up` has started this syncer, so that one from an earlier place can't take over.
     options = replace(options, placement=os.environ.get(site.PLACEMENT, ""))
     process = SyncerProcess(
-        run,
+        settings,
         options,
         speaks_json=as_json,
         takeover_after_s=takeover_after if standby else 0.0,
         watches_stdin=watch_stdin,
     )
-    code = process.run()
+    exit_code = process.run()
 
     status = Status()
     with suppress(StoreError):  # the exit code matters more than the summary
         status = load_status(folder.blobs())
     if is_at_rest(status) and not as_json:
         summary = summary_lines(status)
-        lines = [f"run {run.name!r} {headline(status)}", *summary, next_step(folder.root)]
+        lines = [f"run {settings.name!r} {headline(status)}", *summary, next_step(folder.root)]
         print(*lines, sep="\n", file=sys.stderr)
-    elif code == STOPPED and not (as_json or standby):
-        print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)
-    raise typer.Exit(code)
+    elif exit_code == STOPPED and not (as_json or standby):  # a clean exit, before the run's end
+        print(
+            f"run {settings.name!r} isn't over: use the same command to resume it", file=sys.stderr
+        )
+    raise typer.Exit(exit_code)
 
 
 def _prepare_active(
-    folder: RunFolder, run: SyncerSettings, host: str, port: int, as_json: bool
+    folder: RunFolder, settings: SyncerSettings, host: str, port: int, as_json: bool
 ) -> SyncerSettings:
     """Begin or resume the run, and return the settings for a syncer that serves it right away.
 
@@ -111,35 +118,39 @@ def _prepare_active(
     """
     sites_connect_directly = not folder.is_shared
     if _has_started(folder):
-        if sites_connect_directly and (host or port):
+        if sites_connect_directly and (host or port):  # it may listen at another address
             _refuse_second_syncer(folder)
-        run = _resume_run(folder, run)
+        settings = _resume_run(folder, settings)
     else:
-        run = _begin_run(folder, run, host or run.service.host, port or run.service.port)
-        print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
+        settings = _begin_run(
+            folder, settings, host or settings.service.host, port or settings.service.port
+        )
+        print(f"run {settings.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
     if not as_json:
         print(f"to watch the run: atoll watch {folder.root} --open", file=sys.stderr)
-    run = _with_address(run, host, port)
+    settings = _with_address(settings, host, port)
     if sites_connect_directly:
-        _warn_if_port_differs(folder, run.service.port)
-    return run
+        _warn_if_port_differs(folder, settings.service.port)
+    return settings
 
 
 def _prepare_standby(
-    folder: RunFolder, run: SyncerSettings, host: str, port: int
+    folder: RunFolder, settings: SyncerSettings, host: str, port: int
 ) -> SyncerSettings:
     """Return the settings for a standby. `host` and `port` are as for `_prepare_active`."""
     if _has_started(folder):
-        run = _resume_run(folder, run)
+        settings = _resume_run(folder, settings)
     elif folder.is_shared:  # the standby's copy of the folder may predate the run's start
-        run = _begin_run(folder, run, host or run.service.host, port or run.service.port)
+        settings = _begin_run(
+            folder, settings, host or settings.service.host, port or settings.service.port
+        )
     else:
         raise SettingsError(
             f"no run has started in {folder.root}: start its syncer first, without --standby"
         )
     if not port and not folder.is_shared:
-        port = _standby_port(run)
-    return _with_address(run, host, port)
+        port = _standby_port(settings)
+    return _with_address(settings, host, port)
 
 
 def _has_started(folder: RunFolder) -> bool:
@@ -149,16 +160,18 @@ def _has_started(folder: RunFolder) -> bool:
 
 def _resume_run(folder: RunFolder, requested: SyncerSettings) -> SyncerSettings:
     """Return the settings with which the run continues, and say which edits are ignored."""
-    run = folder.resume(requested)
-    for sentence in ignored_changes(run, requested):
+    settings = folder.resume(requested)
+    for sentence in ignored_changes(settings, requested):
         print(sentence, file=sys.stderr)
-    return run
+    return settings
 
 
-def _with_address(run: SyncerSettings, host: str, port: int) -> SyncerSettings:
+def _with_address(settings: SyncerSettings, host: str, port: int) -> SyncerSettings:
     """The settings, with the address to listen on overridden by `host` and `port`, if given."""
-    service = replace(run.service, host=host or run.service.host, port=port or run.service.port)
-    return replace(run, service=service)
+    service = replace(
+        settings.service, host=host or settings.service.host, port=port or settings.service.port
+    )
+    return replace(settings, service=service)
 
 
 def _settings_file_in(folder: RunFolder) -> Path:
@@ -166,7 +179,8 @@ def _settings_file_in(folder: RunFolder) -> Path:
 
     `atoll up` adds settings that aren't in the run file, so its runs use the saved settings.
     """
-    if folder.places_file.exists():
+    is_from_atoll_up = folder.places_file.exists()
+    if is_from_atoll_up:
         return folder.resolved
     if not (folder.invite.exists() and folder.run_file.exists()):
         raise SettingsError(
@@ -210,9 +224,9 @@ def _warn_if_port_differs(folder: RunFolder, port: int) -> None:
         )
 
 
-def _standby_port(run: SyncerSettings) -> int:
+def _standby_port(settings: SyncerSettings) -> int:
     """The port on which sites expect a standby."""
-    service = run.service
+    service = settings.service
     if not service.standby:
         raise SettingsError(
             "sites wouldn't find this standby: prepare the run with `atoll init --standby "
@@ -221,17 +235,17 @@ def _standby_port(run: SyncerSettings) -> int:
     return parse_address(service.standby).port
 
 
-def _check_invite(folder: RunFolder, run: SyncerSettings, host: str) -> None:
+def _check_invite(folder: RunFolder, settings: SyncerSettings, host: str) -> None:
     """Check that the invite matches the run file. If only the port differs, update the invite."""
-    invite, service = invite_at(folder.invite), run.service
-    if invite.run != run.name:
+    invite, service = invite_at(folder.invite), settings.service
+    if invite.run != settings.name:
         raise SettingsError(
-            f"{folder.invite} is for run {invite.run!r}, but the run file says {run.name!r}: set "
-            f'run = "{invite.run}" there'
+            f"{folder.invite} is for run {invite.run!r}, but the run file says {settings.name!r}: "
+            f'set run = "{invite.run}" there'
         )
     if not invite.has_tls:
         refuse_plain_listener(host)
-    if invite.store:
+    if invite.store:  # a shared run has no addresses to check
         return
     first, *others = invite.addresses
     if service.standby and parse_address(service.standby) not in others:
@@ -246,12 +260,12 @@ def _check_invite(folder: RunFolder, run: SyncerSettings, host: str) -> None:
         print(f"{folder.invite} now points to {first}: copy it to each site again", file=sys.stderr)
 
 
-def _begin_run(folder: RunFolder, run: SyncerSettings, host: str, port: int) -> SyncerSettings:
+def _begin_run(folder: RunFolder, settings: SyncerSettings, host: str, port: int) -> SyncerSettings:
     """Check and save the settings of a new run. Returns them as saved."""
     from atoll.syncer.api.accept import listen  # deferred: importing torch takes seconds
 
-    _check_invite(folder, run, host)
-    run = run.with_table("service", host=host, port=port)
+    _check_invite(folder, settings, host)
+    settings = settings.with_table("service", host=host, port=port)
     if not port and not folder.is_shared:
         raise SettingsError(
             "service.port = 0: set a port in the run file, so sites can find the syncer"
@@ -261,5 +275,5 @@ def _begin_run(folder: RunFolder, run: SyncerSettings, host: str, port: int) -> 
         listen(host, port).close()
     except OSError as error:
         raise SettingsError(str(error)) from error
-    folder.begin(run)
-    return run
+    folder.begin(settings)
+    return settings

@@ -92,25 +92,30 @@ def watch(
         _show(polls, watcher.invite.run, run, once, as_json)
 
 
-def _show(polls: Iterator[Poll], name: str, run: Path, once: bool, as_json: bool) -> None:
-    """Print the polls in the form that suits the output, and a summary if the run has ended."""
+def _show(polls: Iterator[Poll], run_name: str, run: Path, once: bool, as_json: bool) -> None:
+    """Print the polls in the form that suits the output, and a summary if the run has ended.
+
+    `run_name` is the run's name, and `run` is the path that the user passed.
+    """
     if as_json:
         for poll in polls:
-            print_json(json_summary(poll, name))
+            print_json(json_summary(poll, run_name))
     elif once:
         poll = next(polls)
-        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(poll, name, run))
+        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(
+            view(poll, run_name, run)
+        )
     elif Console().is_terminal:
         with Live(auto_refresh=False) as live:
             for poll in polls:
-                live.update(view(poll, name, run), refresh=True)
+                live.update(view(poll, run_name, run), refresh=True)
     else:  # a file or a pipe gets a line whenever the state changes
-        before = None
+        printed_state = None
         for poll in polls:
             state = (poll.answers, poll.status.get("health", {}).get("state"))
-            if state != before:
-                print(status_line(poll, name, run), flush=True)
-                before = state
+            if state != printed_state:
+                print(status_line(poll, run_name, run), flush=True)
+                printed_state = state
     # `poll` is now the last one. Without --once, the polls only end when the run is over.
     if not (poll.answers or is_over(poll)):
         raise typer.Exit(1)
@@ -148,19 +153,24 @@ def open_dashboard(watcher: Watcher, run: Path) -> None:
         print(f"can't open a browser here; the dashboard is at {address}", file=sys.stderr)
 
 
-def status_line(poll: Poll, name: str, run: Path) -> str:
+def status_line(poll: Poll, run_name: str, run: Path) -> str:
     """The headline, or why the syncer doesn't answer. `run` is the path that the user passed."""
-    return ": ".join(filter(None, _state_and_why(poll, name, run)))
+    return ": ".join(filter(None, _state_and_why(poll, run_name, run)))
 
 
-def _state_and_why(poll: Poll, name: str, run: Path) -> tuple[str, str]:
-    """The two parts of `status_line`: the run's state, and the reason, which may be empty."""
-    unknown = f"run '{name}' unknown"
+def _state_and_why(poll: Poll, run_name: str, run: Path) -> tuple[str, str]:
+    """The two parts of `status_line`: the run's state, and the reason, which may be empty.
+
+    The status is used if it is current or final, or if the launcher has added why the syncer is
+    silent. Otherwise the state is "unknown", and the reason comes from the failed poll.
+    """
+    unknown = f"run '{run_name}' unknown"
     is_explained = is_silence_explained(poll) and not poll.is_store_at_fault
     if poll.answers or is_over(poll) or is_explained:
+        # Word the status's advice with commands that name this run.
         status = worded_for(poll.status, Audience("run", run=as_argument(run)))
         state, why = headline_parts(status)
-        return f"run '{name}' {state}", why
+        return f"run '{run_name}' {state}", why
     if poll.is_store_at_fault:
         return unknown, poll.why
     if not poll.silent_s:  # the first unanswered poll
@@ -170,10 +180,10 @@ def _state_and_why(poll: Poll, name: str, run: Path) -> tuple[str, str]:
     return unknown, f"{since} ({poll.why}); {fix}"
 
 
-def view(poll: Poll, name: str, run: Path) -> Group:
+def view(poll: Poll, run_name: str, run: Path) -> Group:
     """What the terminal shows: the status line and, while the run is active, metrics and sites."""
     style = HEALTH_COLOURS.get(poll.status["health"]["state"], "bold") if poll.answers else "bold"
-    state, why = _state_and_why(poll, name, run)
+    state, why = _state_and_why(poll, run_name, run)
     parts: list[Text | Table] = [Text(state, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end

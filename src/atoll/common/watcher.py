@@ -23,9 +23,10 @@ from urllib.parse import quote
 import msgspec
 
 from atoll.common.links import LinkError, RefusedError
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.conversation import Conversation
 from atoll.common.links.endpoint import Endpoint, endpoint_of
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.observe.dashboard.history import SAVE_EVERY_S
 from atoll.common.observe.dashboard.past import Past, load_history
 from atoll.common.observe.status import Status, is_at_rest, load_status

@@ -12,9 +12,10 @@ from dataclasses import replace
 import pytest
 
 from atoll.common.links import LinkBrokenError
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.control_link import ControlLink
 from atoll.common.links.endpoint import Destination, Endpoint, endpoint_of
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.protocol.addresses import Address
 from atoll.core import events as ev
 from atoll.learner.first_contact import FirstContact

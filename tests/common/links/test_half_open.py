@@ -9,9 +9,10 @@ from dataclasses import replace
 from queue import SimpleQueue
 
 from atoll.common.links import LinkBrokenError
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.control_link import ControlLink
 from atoll.common.links.endpoint import STALL_S, endpoint_of
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import invite_to
 from atoll.common.protocol.passes import new_secret

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from atoll.common.links import LinkBrokenError
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.endpoint import Endpoint
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.passes import issue, new_secret
 from atoll.common.protocol.tls import (

@@ -18,9 +18,10 @@ from atoll.common.links import (
     is_final,
     transfer_threads,
 )
-from atoll.common.links.bulk_connection import BulkConnection, RateLimit
+from atoll.common.links.bulk_connection import BulkConnection
 from atoll.common.links.endpoint import endpoint_of
 from atoll.common.links.over_network import NetworkTransport
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.links.transport import TileUpload
 from atoll.common.store.log.chain import Chain
 from atoll.core.ids import PseudoGradient, PseudoGradientId
@@ -237,7 +238,7 @@ def test_response_larger_than_the_layout_is_refused_unread(rig: Rig) -> None:
 def test_rate_limit_slows_uploads(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
     clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=waits.append)
-    monkeypatch.setattr("atoll.common.links.bulk_connection.time", clock)
+    monkeypatch.setattr("atoll.common.links.rate_limit.time", clock)
     pace = RateLimit(8.0)  # 1 MB/s
     assert pace.slice_bytes(1 << 20) == 50_000
     for _ in range(4):

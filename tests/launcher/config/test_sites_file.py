@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.up import _job_table, _run_file_text
+from atoll.cli.up_run_file import job_table, run_file_text
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.plan_file import read_setup
 from atoll.launcher.config.run_folder import RunFolder
@@ -157,18 +157,18 @@ def test_env_files_only_travel_if_they_are_named() -> None:
 
 
 def test_corrections_become_the_job_table() -> None:
-    table = _job_table(["training=supervised", 'model = "Net"', "rows=30"])
+    table = job_table(["training=supervised", 'model = "Net"', "rows=30"])
     tables = {"run": {"run": "reef"}, "job": table, "launch": {"command": "train"}}
     job = (
-        sites_in(tomllib.loads(_run_file_text(tables, ["here"], "", "reef", NO_RUN))).run_file().job
+        sites_in(tomllib.loads(run_file_text(tables, ["here"], "", "reef", NO_RUN))).run_file().job
     )
     assert (job.training, job.model, job.rows) == ("supervised", "Net", 30)
     with pytest.raises(SettingsError, match="KEY=VALUE"):
-        _job_table(["supervised"])
+        job_table(["supervised"])
 
 
 def test_site_can_add_words_to_the_command() -> None:
     tables = {"run": {"run": "reef"}, "launch": {"command": "train --batch 8"}}
-    text = _run_file_text(tables, ["here", "here --batch '2'"], "", "reef", NO_RUN)
+    text = run_file_text(tables, ["here", "here --batch '2'"], "", "reef", NO_RUN)
     commands = [site.command for site in sites_in(tomllib.loads(text)).sites]
     assert commands == ["train --batch 8", "train --batch 8 --batch '2'"]

@@ -5,9 +5,6 @@ lane is a group of tiles (pieces of the model) that one of the syncer's merger p
 Only one thread may use a connection. Bodies are sent from the caller's memory, without a copy. A
 failure raises LinkBrokenError, and the next request reconnects. If the syncer refuses a request,
 RefusedError carries the reason.
-
-`RateLimit` caps the combined upload bandwidth of a learner's connections. Without a cap, uploads
-can fill the queue in front of a slow link and delay heartbeats.
 """
 
 from __future__ import annotations
@@ -16,8 +13,6 @@ import http.client
 import json
 import socket
 import ssl
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,12 +22,14 @@ from atoll.common.links import GivenUpError, LinkBrokenError, RefusedError, desc
 from atoll.common.links.endpoint import Endpoint, lane_context
 from atoll.common.links.forks import keep_from_children
 from atoll.common.links.proxy import open_socket
+from atoll.common.links.rate_limit import RateLimit
+from atoll.common.links.tcp import ask_for_bbr, break_off, set_tcp_option
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import LAYOUT_BYTES
 
 SLICE_BYTES = 1 << 20
 """A body is sent in slices of at most this size. The rate limit is applied before each slice."""
-SEND_BYTES = 1 << 16
+TLS_SEND_BYTES = 1 << 16
 """The most bytes to pass to TLS in one call, which has to finish within the socket's timeout."""
 UNSENT_BYTES = 1 << 17
 """The most unsent bytes that the kernel may queue. The timeout for the answer starts when the
@@ -61,7 +58,7 @@ class Request:
     """
 
 
-class _Opened(NamedTuple):
+class _OpenConnection(NamedTuple):
     """An open HTTP connection."""
 
     client: http.client.HTTPConnection
@@ -80,7 +77,8 @@ class BulkConnection:
     def __init__(self, endpoint: Endpoint, limit: RateLimit):
         self.endpoint = endpoint
         self._limit = limit
-        self._by_lane: dict[int | None, _Opened] = {}
+        self._by_lane: dict[int | None, _OpenConnection] = {}
+        """The open connections. The one to the syncer itself has the key None."""
         self.sock: socket.socket | None = None
         """The socket that was used last."""
         self.is_fetching = False
@@ -88,6 +86,7 @@ class BulkConnection:
         stuck downloads (`packets.py`).
         """
         self._aborted = False
+        """Whether `abort` was called. It is never reset."""
 
     def ask(self, request: Request) -> bytes:
         """Send a request, and return the body of its answer.
@@ -99,12 +98,12 @@ class BulkConnection:
         # Reuse the connection only if the syncer hasn't moved to another address since.
         if opened is not None and opened.address_index == self.endpoint.where.index:
             with suppress(LinkBrokenError):
-                return self._ask(request)
+                return self._ask_once(request)
         self._close(request.lane)
-        return self._ask(request)
+        return self._ask_once(request)
 
     def close(self) -> None:
-        """Close the connection. The next request opens a new one."""
+        """Close all sockets. The next request opens a new one."""
         for lane in list(self._by_lane):
             self._close(lane)
 
@@ -126,7 +125,7 @@ class BulkConnection:
         if lane in self._by_lane:
             self._by_lane.pop(lane).client.close()
 
-    def _ask(self, request: Request) -> bytes:
+    def _ask_once(self, request: Request) -> bytes:
         if self._aborted:
             raise GivenUpError("this site has left")
         opened = self._by_lane.get(request.lane) or self._open(request.lane)
@@ -138,11 +137,13 @@ class BulkConnection:
             body = _read(response, request)
         except _BROKEN as error:
             self._close(request.lane)
+            # Have the next attempt begin at another address, where a standby may have taken over.
             self.endpoint.where.failed(opened.address_index, len(self.endpoint.addresses))
             raise LinkBrokenError(f"{self.endpoint}: {describe_failure(error)}") from error
         finally:
             self.is_fetching = False
         has_unread_bytes = not response.isclosed()
+        # In each of these cases, the connection can't carry another request.
         if broke_while_sending or response.will_close or has_unread_bytes:
             self._close(request.lane)
         if response.status >= 300:
@@ -170,7 +171,7 @@ class BulkConnection:
             return True
         return False
 
-    def _open(self, lane: int | None) -> _Opened:
+    def _open(self, lane: int | None) -> _OpenConnection:
         """Connect for a lane, trying each address in turn. Raises LinkBrokenError if all fail.
 
         A run may have standby syncers at other addresses. `destination` is shared by all of this
@@ -184,17 +185,17 @@ class BulkConnection:
         for attempt in range(len(addresses)):
             index = (first + attempt) % len(addresses)
             try:
-                connection = _connection(self.endpoint, addresses[index], lane)
+                connection = _connect(self.endpoint, addresses[index], lane)
             except _BROKEN as error:
                 last_failure = f"{addresses[index]}: {describe_failure(error)}"
                 if isinstance(error, ssl.SSLCertVerificationError):
                     num_wrong_servers += 1
                 continue
-            keep_from_children(connection.sock)
+            keep_from_children(connection.sock)  # forked processes mustn't keep it open
             connection.sock.settimeout(self.endpoint.stall_s)
             ask_for_bbr(connection.sock)
             set_tcp_option(connection.sock, "TCP_NOTSENT_LOWAT", UNSENT_BYTES)
-            self._by_lane[lane] = _Opened(connection, connection.sock, index)
+            self._by_lane[lane] = _OpenConnection(connection, connection.sock, index)
             destination.bulk_made(index)  # has no effect while a control connection is up
             if destination.index == index:
                 return self._by_lane[lane]
@@ -206,9 +207,8 @@ class BulkConnection:
         raise LinkBrokenError(last_failure, retryable=num_wrong_servers < len(addresses))
 
 
-def _connection(
-    endpoint: Endpoint, address: Address, lane: int | None
-) -> http.client.HTTPConnection:
+def _connect(endpoint: Endpoint, address: Address, lane: int | None) -> http.client.HTTPConnection:
+    """Connect to one address. With TLS, the handshake tells the syncer which lane this is for."""
     sock = open_socket(address, endpoint.connect_s)
     if endpoint.tls is not None:
         tls = endpoint.tls if lane is None else lane_context(endpoint.ca_pem, lane)
@@ -219,31 +219,12 @@ def _connection(
     return connection
 
 
-def break_off(sock: socket.socket) -> None:
-    """Shut down a connection that another thread is using, with or without TLS."""
-    with suppress(OSError):
-        # Not `sock.shutdown`: with TLS, that first drops state that the other thread needs.
-        socket.socket.shutdown(sock, socket.SHUT_RDWR)
-
-
-def set_tcp_option(sock: socket.socket, name: str, value: int | bytes) -> None:
-    """Set a TCP option by name. Does nothing if the system doesn't have it, or doesn't allow it."""
-    if hasattr(socket, name):
-        with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-def ask_for_bbr(sock: socket.socket) -> None:
-    """Use BBR congestion control if the kernel has it: it tolerates lost packets."""
-    set_tcp_option(sock, "TCP_CONGESTION", b"bbr")
-
-
 def _send_all(sock: socket.socket, part: memoryview) -> None:
     """Like `sendall`, but the timeout restarts whenever some bytes are sent."""
-    most = SEND_BYTES if isinstance(sock, ssl.SSLSocket) else part.nbytes
+    max_bytes = TLS_SEND_BYTES if isinstance(sock, ssl.SSLSocket) else part.nbytes
     sent = 0
     while sent < part.nbytes:
-        sent += sock.send(part[sent : sent + most])
+        sent += sock.send(part[sent : sent + max_bytes])
 
 
 def _read(response: http.client.HTTPResponse, request: Request) -> bytes:
@@ -266,38 +247,7 @@ def refusal_in(status: int, body: bytes) -> RefusedError:
     """Turn an error response into a RefusedError that carries the syncer's reason."""
     code, sentence = "", ""
     with suppress(ValueError, AttributeError):
-        plain = json.loads(body or b"{}")
-        code, sentence = str(plain.get("code", "")), str(plain.get("sentence", ""))
+        document = json.loads(body or b"{}")
+        code, sentence = str(document.get("code", "")), str(document.get("sentence", ""))
     reason = http.client.responses.get(status, "refused")
     return RefusedError(status, code, sentence or f"the syncer answered: {reason}")
-
-
-BURST_S = 0.05
-"""Under a rate limit, each burst carries this many seconds' worth of data."""
-
-
-class RateLimit:
-    """Limits the combined send rate of all threads. `max_mbit_s` = 0: no limit."""
-
-    def __init__(self, max_mbit_s: float = 0.0):
-        self.bytes_per_s = max_mbit_s * 1e6 / 8
-        self._free_at_s = time.monotonic()
-        """When all bytes that were allowed so far will have been sent, at this rate."""
-        self._lock = threading.Lock()
-
-    def slice_bytes(self, most: int) -> int:
-        """How many bytes to send at once: at most `most`, and fewer with a low limit."""
-        if self.bytes_per_s <= 0:
-            return most
-        return max(4096, min(most, int(self.bytes_per_s * BURST_S)))
-
-    def take(self, num_bytes: int) -> None:
-        """Wait until this many bytes may be sent."""
-        if self.bytes_per_s <= 0:
-            return
-        with self._lock:
-            now_s = time.monotonic()
-            start_s = max(self._free_at_s, now_s - BURST_S)
-            self._free_at_s = start_s + num_bytes / self.bytes_per_s
-        if start_s > now_s:
-            time.sleep(start_s - now_s)

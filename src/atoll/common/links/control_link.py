@@ -25,10 +25,11 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketExce
 from websockets.sync.client import ClientConnection, connect
 
 from atoll.common.links import describe_failure
-from atoll.common.links.bulk_connection import ask_for_bbr, break_off, refusal_in, set_tcp_option
+from atoll.common.links.bulk_connection import refusal_in
 from atoll.common.links.endpoint import Endpoint
 from atoll.common.links.forks import keep_from_children
 from atoll.common.links.proxy import open_socket
+from atoll.common.links.tcp import ask_for_bbr, break_off, set_tcp_option
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
 from atoll.core import events as ev

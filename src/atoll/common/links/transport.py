@@ -27,8 +27,9 @@ from typing import Any, ClassVar, Protocol, TypeVar
 import msgspec
 
 from atoll.common.links import BadCopyError, GivenUpError, LinkBrokenError
-from atoll.common.links.bulk_connection import RateLimit, Request
+from atoll.common.links.bulk_connection import Request
 from atoll.common.links.endpoint import Endpoint
+from atoll.common.links.rate_limit import RateLimit
 from atoll.common.links.transfer_threads import Connection, TransferThreads
 from atoll.common.protocol.constants import COMMIT, INITIAL, PSEUDO_GRADIENT, Commit, Committed
 from atoll.common.store.interface import Body

@@ -1,0 +1,184 @@
+"""Step 2 of `atoll up`: decide whether to continue an earlier run with this name, or to start over.
+
+The *experiment* is a run's commands, code and configs. A change to it is never applied or ignored
+without asking.
+
+    the earlier run     no option           --continue                  --new
+    is unchanged        resume it           resume it                   take it down, start over
+    has changed         ask the user        resume it with the changes  take it down, start over
+    was taken down      start over          start from its saved model  start over
+
+To *take down* a run is to do what `atoll down` does: end it, *fetch* (download) its model, and
+delete it.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import closing
+from dataclasses import replace
+from enum import Enum, auto
+from pathlib import Path
+
+import msgspec
+import typer
+
+from atoll.cli.down import take_down, warn
+from atoll.cli.up_run_file import RunSource
+from atoll.core.settings import SettingsError
+from atoll.launcher.config.run_folder import (
+    RunFolder,
+    invite_at,
+)
+from atoll.launcher.config.sites import SitesFile
+from atoll.launcher.down import ExportOptions
+from atoll.launcher.earlier_model import NOTE, last_fetched, record_new_start
+from atoll.launcher.experiment import Experiment, experiment_of, saved_experiment
+from atoll.launcher.found_run import found_run
+from atoll.launcher.health import REPEAT
+from atoll.launcher.placement import PlaceSurvey
+from atoll.launcher.places import Places
+from atoll.launcher.request import LaunchRequest
+from atoll.launcher.rescue import LogLostError
+
+MAX_CHANGES_SHOWN = 5
+"""If the experiment has changed, the question to the user lists at most this many changes."""
+
+
+class EarlierRunChoice(Enum):
+    """What the user wants to do with an earlier run that has the same name."""
+
+    UNSTATED = auto()
+    """Neither option was passed. An unchanged run is resumed, and a missing one is created."""
+    CONTINUE = auto()
+    """--continue: keep training its model, even with a changed experiment or after `atoll down`."""
+    NEW = auto()
+    """--new: take it down, and start over."""
+
+
+def choice_in_options(*, continues: bool, is_new: bool) -> EarlierRunChoice:
+    """The choice that the options --continue and --new express."""
+    if continues and is_new:
+        raise SettingsError("pass either --continue or --new")
+    if continues:
+        return EarlierRunChoice.CONTINUE
+    return EarlierRunChoice.NEW if is_new else EarlierRunChoice.UNSTATED
+
+
+def continue_or_start(source: RunSource, stated: EarlierRunChoice, as_json: bool) -> LaunchRequest:
+    """Deal with an earlier run that has this name, and return what to launch.
+
+    `stated` is the choice on the command line. To start over, the earlier run is taken down here.
+    """
+    file, folder = source.file, source.folder
+    choice, experiment = _choose(source, stated)
+    if choice is EarlierRunChoice.NEW and folder.invite.exists():
+        _take_down_earlier(file, folder, as_json)
+
+    request = LaunchRequest(
+        file,
+        folder,
+        source.text,
+        experiment=experiment,
+        # Only the option agrees in advance to give up a lost syncer's state (`confirm_rescue`).
+        # An answer to the question about a changed experiment doesn't.
+        may_lose_log=stated is EarlierRunChoice.CONTINUE,
+        repeat=_how_to_repeat(stated),
+    )
+    run_exists = bool(folder.run_ids)
+    if run_exists:
+        return replace(request, continues=choice is EarlierRunChoice.CONTINUE)
+    if choice is EarlierRunChoice.CONTINUE:
+        # `atoll down` has deleted the run, so a new run starts from the model that it fetched.
+        return replace(request, earlier_model=_fetched_model(file.name))
+    record_new_start(file.name)  # so that a later --continue doesn't pick up an older run's model
+    return request
+
+
+def _choose(source: RunSource, stated: EarlierRunChoice) -> tuple[EarlierRunChoice, Experiment]:
+    """The user's choice, and the experiment to launch.
+
+    The choice is the one `stated` on the command line. If there is none, and the experiment has
+    changed, the user is asked.
+    """
+    experiment = experiment_of(source.file, source.path, source.folder)
+    earlier = saved_experiment(source.folder)
+    if earlier is None or stated is not EarlierRunChoice.UNSTATED:
+        return stated, experiment
+    if changes := experiment.changes_since(earlier):
+        return _ask_whether_to_continue(source.file.name, changes), experiment
+    # Files may have been added to the working folder, which doesn't count as a change. Keep the
+    # earlier list of files, because a different list would restart the sites.
+    return stated, msgspec.structs.replace(experiment, files=earlier.files)
+
+
+def _how_to_repeat(stated: EarlierRunChoice) -> str:
+    """The phrase with which messages tell the user how to get back to this run as it is."""
+    if stated is EarlierRunChoice.UNSTATED:
+        return REPEAT
+    return f"{REPEAT} (without {'--new' if stated is EarlierRunChoice.NEW else '--continue'})"
+
+
+def _ask_whether_to_continue(name: str, changes: list[str]) -> EarlierRunChoice:
+    """Ask whether to continue the run or to start over. Without a terminal, this raises."""
+    listed = "; ".join(changes[:MAX_CHANGES_SHOWN])
+    text = f"run {name!r} was started with another experiment: {listed}"
+    if len(changes) > MAX_CHANGES_SHOWN:
+        text += f"; and {len(changes) - MAX_CHANGES_SHOWN} more"
+    if not _can_ask():
+        raise SettingsError(
+            f"{text}. Add --continue to keep training its model with these changes, or --new to "
+            "fetch its model and start a new run"
+        )
+    print(text, file=sys.stderr)
+    question = "[c]ontinue its model with these changes, or fetch it and start a [n]ew run?"
+    answer = ""
+    while answer not in ("c", "n"):
+        answer = typer.prompt(question, err=True).lower()[:1]
+    return EarlierRunChoice.CONTINUE if answer == "c" else EarlierRunChoice.NEW
+
+
+def _can_ask() -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> None:
+    """Do what `atoll down` does to the run in `folder`: end it, fetch its model, and delete it."""
+    earlier_name = invite_at(folder.invite).run
+    if earlier_name != file.name:
+        raise SettingsError(f"{folder.root} belongs to run {earlier_name!r}: use another --dir")
+    # The earlier run may have used a machine that is gone. Unless the new run needs that machine
+    # too, record it as abandoned, so that taking the earlier run down doesn't fail on it.
+    with closing(Places(file.name, folder)) as places:
+        survey = PlaceSurvey(places, folder)
+        survey.poll_once(place for _, place in survey.recorded)
+        survey.record_gone_as_left_off(file)
+    with found_run(file.name, folder, known=[], store="") as found:
+        take_down(found, ExportOptions(), discards=False, as_json=as_json)
+
+
+def _fetched_model(name: str) -> Path | None:
+    """The model that `atoll down` fetched from this run; None if the run never had a model."""
+    model = last_fetched(name)
+    # If `atoll down` has left folders here, the model was probably moved, or its note was deleted.
+    if model is None and any(Path(f"{name}-{what}").exists() for what in ("model", "output")):
+        raise SettingsError(
+            f"run {name!r} was taken down, and no folder here has its model with the file {NOTE}: "
+            "move that back or link to it, or remove --continue to start over"
+        )
+    if model is None:
+        warn(f"run {name!r} has no model yet, so it starts from the beginning")
+    return model
+
+
+def confirm_rescue(error: LogLostError) -> None:
+    """Raise unless the user agrees to continue from a site's copy of the model.
+
+    That gives up the run's log (the syncer's saved state), whose machine may only be rebooting.
+    """
+    if _can_ask() and typer.confirm(f"{error}. Go on?", err=True):
+        return
+    raise SettingsError(
+        f"{error}. To do so, add --continue. If you can bring the syncer's machine "
+        "or disk back, do that instead"
+    ) from error
