@@ -11,7 +11,8 @@ from torch import Tensor
 
 from atoll.common.store.interface import Blobs, Body
 from atoll.common.store.log.chain import ALL, INCREMENT, Chain, extended, folded_name, version_name
-from atoll.common.store.log.values import Download, Get, TileReader, TileWriter, write_full
+from atoll.common.store.log.download import Download
+from atoll.common.store.log.values import Get, TileReader, TileWriter, write_full
 from atoll.tensors.measure import Measured
 from atoll.tensors.published import Published
 from atoll.tensors.raw_bytes import byte_view

@@ -14,7 +14,7 @@ import pytest
 from atoll.core import events as ev
 from atoll.core.effects import Merge, Over
 from atoll.core.ids import USUAL
-from atoll.core.learner.core import LAST_VERSIONS_S, NO_FINAL_MODEL
+from atoll.core.learner.leaving import LAST_VERSIONS_S, NO_FINAL_MODEL
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.causes import causes_of
 from atoll.core.troubles import UNSENT

@@ -12,7 +12,8 @@ import pytest
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.learner.core import LAST_VERSIONS_S, LearnerCore
+from atoll.core.learner.core import LearnerCore
+from atoll.core.learner.leaving import LAST_VERSIONS_S
 from atoll.core.messages import WANTED
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.core import SyncerCore

@@ -626,7 +626,7 @@ def test_loop_that_is_behind_at_the_end_gets_the_final_model_or_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     syncer, model, learner = joined
-    monkeypatch.setattr("atoll.core.learner.core.LAST_VERSIONS_S", LIMIT_S if arrives else 0.2)
+    monkeypatch.setattr("atoll.core.learner.leaving.LAST_VERSIONS_S", LIMIT_S if arrives else 0.2)
     transport, is_waiting = (
         learner._runtime._processes.driver.transfers.transport,
         threading.Event(),

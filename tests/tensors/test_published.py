@@ -14,7 +14,8 @@ from torch import Tensor
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import TileDamaged
 from atoll.common.store.log.chain import ALL, Chain, tile_name, version_name
-from atoll.common.store.log.values import Arrivals, CopyDiffers, Download, TileReader, write_full
+from atoll.common.store.log.download import Arrivals, CopyDiffers, Download
+from atoll.common.store.log.values import TileReader, write_full
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
 from atoll.tensors.settings import CODECS, Codec

@@ -3,11 +3,19 @@
 `atoll watch`, `atoll up` and others poll the run's status with a `Watcher`. The functions below it
 each send one request: `ask_to_*` are an operator's commands, such as ending the run, and `tell_*`
 report something about a site. All of them work over the network and through a store (a bucket or a
-shared folder), depending on the invite.
+shared folder), depending on the *invite*: the run's name, address or store, and a credential.
 
 For a poll, it isn't an error if the syncer doesn't answer, because it may be restarting. The result
 then contains the last known status, the reason, and how long the syncer has been silent. After a
 run has ended, its final status is read from its folder or bucket.
+
+The other functions differ in what they do if the syncer doesn't answer:
+
+    ask_to_*, tell_sites    raise UnreachableError
+    tell_done, has_syncer   return False (but in a store, a growing log also shows a syncer)
+    fetch_status            returns an empty status
+    history_of              returns the saved copy, or raises UnreachableError without one
+    the other reports       drop the message, since the run doesn't depend on it
 """
 
 from __future__ import annotations
@@ -54,7 +62,7 @@ from atoll.common.store.places import store_at
 from atoll.core.events import SitesListed
 
 STATUS_S = 2.0
-"""The default time limit for a request."""
+"""The default time limit for a request, such as a poll."""
 LETTER_S = 5.0
 """Extra time for a request and its response to pass through a store."""
 FRESH_S = 3 * SAVE_EVERY_S
@@ -68,7 +76,7 @@ STOP_S = 30.0
 
 
 class RefusedHereError(ValueError):
-    """The syncer refused the request. Retrying won't help."""
+    """The syncer at the invite's address refused the request. Retrying won't help."""
 
     retryable = False
 
@@ -92,12 +100,12 @@ class SyncerAnswer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Poll:
-    """The result of one poll. If the syncer didn't answer, `status` is the last known one, and
-    `why` is the reason.
-    """
+    """The result of one poll."""
 
     status: Status
+    """The run's status, or the last known one if the syncer didn't answer."""
     why: str = ""
+    """Why the syncer didn't answer; empty if it did."""
     silent_s: float = 0.0
     """How long polls have gone unanswered."""
     is_store_at_fault: bool = False
@@ -116,13 +124,16 @@ class Watcher:
     invite: Invite
     blobs: Blobs | None = None
     """The store with the run's log, if this machine can read it."""
-    _last: Status = field(default_factory=Status)
+    _last_status: Status = field(default_factory=Status)
+    """The newest status that we know; empty if there is none yet."""
     _silent_since_s: float | None = None
     """The monotonic time of the first unanswered poll in a row. None while the syncer answers."""
-    _written_at: float = 0.0
+    _status_date: float = 0.0
     """When the syncer last wrote its status, by its own clock; 0 until we have read one."""
-    _changed_s: float = -math.inf
-    """When we last saw `_written_at` change. This also works if the two wall clocks disagree."""
+    _seen_active_s: float = -math.inf
+    """The monotonic time when we last saw `_status_date` change or the log grow. Unlike the date
+    itself, this also works if the two wall clocks disagree.
+    """
 
     def __post_init__(self) -> None:
         if self.blobs is None and self.invite.store:
@@ -147,22 +158,23 @@ class Watcher:
         that the syncer is still running.
         """
         assert self.blobs is not None, "a run in a store can be read"
-        check_run(self.blobs, self.invite.run_id)
+        check_run(self.blobs, self.invite.run_id)  # raises OtherRun if a new run has this name
         saved = load_history(self.blobs)
         now_s = time.monotonic()
-        if self._written_at and saved.at != self._written_at:
-            self._changed_s = now_s
-        self._written_at = saved.at
+        if self._status_date and saved.at != self._status_date:
+            self._seen_active_s = now_s
+        self._status_date = saved.at
         has_recent_date = abs(time.time() - saved.at) < FRESH_S
-        has_changed_recently = now_s - self._changed_s < FRESH_S
+        has_changed_recently = now_s - self._seen_active_s < FRESH_S
         if saved.status and (has_recent_date or has_changed_recently):
             return SyncerAnswer(saved.status)
         # The status looks old, but the syncer's clock may differ from ours, or the store's listings
         # may lag. A log that is still growing shows that the syncer is running. Wait for an entry
         # only if silence would be news, so that polls of a stopped run return at once.
         expects_syncer = self._silent_since_s is None and not is_at_rest(saved.status)
-        if is_being_written(self.blobs, ENTRY_S if expects_syncer else 0.0) and saved.status:
-            self._changed_s = now_s
+        wait_s = ENTRY_S if expects_syncer else 0.0
+        if is_being_written(self.blobs, wait_s) and saved.status:
+            self._seen_active_s = now_s
             return SyncerAnswer(saved.status)
         return SyncerAnswer({}, "its syncer hasn't written anything for a while")
 
@@ -170,8 +182,8 @@ class Watcher:
         """The saved status of a run that has ended or is suspended. Empty for any other run, or if
         this machine can't read the run's store.
         """
-        kept = {} if self.blobs is None else load_status(self.blobs)
-        return kept if is_at_rest(kept) else {}
+        saved = {} if self.blobs is None else load_status(self.blobs)
+        return saved if is_at_rest(saved) else {}
 
     def poll(self) -> Poll:
         """Ask for the status. Blocks for a few seconds at most."""
@@ -179,10 +191,10 @@ class Watcher:
         try:
             status, why = self.ask(STATUS)
             if status:
-                self._last = status
+                self._last_status = status
                 self._silent_since_s = None
                 return Poll(status)
-            self._last = self._final_status() or self._last
+            self._last_status = self._final_status() or self._last_status
         except OtherRun:  # a StoreError too, but waiting won't help
             raise
         except StoreError as error:
@@ -191,7 +203,10 @@ class Watcher:
         now_s = time.monotonic()
         if self._silent_since_s is None:
             self._silent_since_s = now_s
-        return Poll(self._last, why, now_s - self._silent_since_s, is_store_at_fault)
+        return Poll(self._last_status, why, now_s - self._silent_since_s, is_store_at_fault)
+
+
+# ---------------------------------------------------------------- single requests
 
 
 def dashboard_address(invite: Invite) -> str:
@@ -239,7 +254,7 @@ def tell_final_loss(invite: Invite, site: str, loss: float | None) -> None:
     `loss` is None if the site hasn't measured it.
     """
     query = f"site={site}" + ("" if loss is None else f"&loss={quote(str(loss))}")
-    with suppress(ValueError):
+    with suppress(ValueError):  # the final loss is only for display
         _ask(invite, "POST", f"{ROOT}/{invite.run}/{FINAL_LOSS}?{query}")
 
 
@@ -257,7 +272,7 @@ def tell_done(invite: Invite, site: str, steps: int) -> bool:
 
 def tell_sites(invite: Invite, listed: SitesListed) -> None:
     """Tell the syncer which sites are being started. This also resumes a suspended run."""
-    _order(invite, SITES, "start the sites", msgspec.json.encode(listed))
+    _send_command(invite, SITES, "start the sites", msgspec.json.encode(listed))
 
 
 def tell_given_up(invite: Invite, site: str) -> None:
@@ -268,7 +283,7 @@ def tell_given_up(invite: Invite, site: str) -> None:
 
 def ask_to_stop(invite: Invite) -> None:
     """End the run early. Once the phase is "finishing", it ends even if the syncer restarts."""
-    _order(invite, STOP, "end the run")
+    _send_command(invite, STOP, "end the run")
 
 
 def ask_to_revoke(invite: Invite, name: str, issued_ms: int = 0) -> None:
@@ -277,15 +292,15 @@ def ask_to_revoke(invite: Invite, name: str, issued_ms: int = 0) -> None:
     `issued_ms` is when the newest known invite was issued. Passing it revokes that invite even if
     the issuer's clock was ahead of the syncer's.
     """
-    _order(invite, f"{REVOKE}?name={quote(name)}&issued={issued_ms}", "revoke an invite")
+    _send_command(invite, f"{REVOKE}?name={quote(name)}&issued={issued_ms}", "revoke an invite")
 
 
 def ask_to_retire(invite: Invite, learner: str) -> None:
     """Stop expecting a missing site. The status still lists the site until the change is saved."""
-    _order(invite, f"{RETIRE}?learner={quote(learner)}", "retire a site")
+    _send_command(invite, f"{RETIRE}?learner={quote(learner)}", "retire a site")
 
 
-def _order(invite: Invite, path: str, action: str, body: bytes = b"") -> None:
+def _send_command(invite: Invite, path: str, action: str, body: bytes = b"") -> None:
     """Send an operator's command. Raises UnreachableError if the syncer doesn't answer.
 
     `action` describes the command for that error, as in "can't end the run".
@@ -320,21 +335,24 @@ def has_syncer(invite: Invite) -> bool:
     return bool(invite.store) and is_being_written(store_at(invite.store), ENTRY_S)
 
 
+# ---------------------------------------------------------------- sending
+
+
 def _ask(
-    invite: Invite, method: str, path: str, limit_s: float = STATUS_S, sent: bytes = b""
+    invite: Invite, method: str, path: str, limit_s: float = STATUS_S, request_body: bytes = b""
 ) -> SyncerAnswer:
     """Send a request to each of the invite's addresses in turn, until a syncer answers.
 
     Raises a ValueError if a syncer refuses it for good (see `_raise_if_final`).
     """
     endpoint = endpoint_of(invite)
-    request = Request(method, path, sent)
-    whys = []
+    request = Request(method, path, request_body)
+    failures = []
     for address in invite.addresses or [None]:  # a run in a store has none
         if address is not None:
             endpoint = replace(endpoint, addresses=(address,), connect_s=limit_s, stall_s=limit_s)
         try:
-            body = _answer(endpoint, request, limit_s)
+            body = _send_once(endpoint, request, limit_s)
             document = json.loads(body or b"{}")
             # A status has the key "phase", a history has "figures", and commands return no body.
             if body and not {"phase", "figures"} & {*document}:
@@ -343,11 +361,11 @@ def _ask(
         except RefusedError as error:
             _raise_if_final(error, endpoint)
             # Every refusal from a syncer has a code.
-            no_syncer = f"it returned HTTP {error.status}, so it isn't a syncer"
-            whys.append(f"{endpoint}: {error.sentence if error.code else no_syncer}")
+            not_a_syncer = f"it returned HTTP {error.status}, so it isn't a syncer"
+            failures.append(f"{endpoint}: {error.sentence if error.code else not_a_syncer}")
         except (LinkError, ValueError) as error:
-            whys.append(str(error) if isinstance(error, LinkError) else f"{endpoint}: {error}")
-    return SyncerAnswer({}, "; ".join(whys))
+            failures.append(str(error) if isinstance(error, LinkError) else f"{endpoint}: {error}")
+    return SyncerAnswer({}, "; ".join(failures))
 
 
 def _raise_if_final(error: RefusedError, endpoint: Endpoint) -> None:
@@ -363,13 +381,13 @@ def _raise_if_final(error: RefusedError, endpoint: Endpoint) -> None:
         raise RefusedHereError(error.sentence) from error
 
 
-def _answer(endpoint: Endpoint, request: Request, limit_s: float) -> bytes:
+def _send_once(endpoint: Endpoint, request: Request, limit_s: float) -> bytes:
     """Send one request on a new connection, and return the body of its answer."""
     if endpoint.store:
-        talk = Conversation(endpoint)
+        conversation = Conversation(endpoint)
         try:
-            return talk.ask(request, limit_s=limit_s + LETTER_S)
+            return conversation.ask(request, limit_s=limit_s + LETTER_S)
         finally:
-            talk.close(CLOSE_S)
+            conversation.close(CLOSE_S)
     with closing(BulkConnection(endpoint, RateLimit())) as connection:
         return connection.ask(request)

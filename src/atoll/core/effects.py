@@ -9,6 +9,23 @@ The model is merged one *fragment* at a time. Each learner uploads a *pseudo-gra
 that its training (its *work*) has made to the fragment, and the syncer merges these into a new
 *version* of the fragment. Version 0 is the initial weights. A *boundary* is the moment between two
 steps of a training loop.
+
+Some effects sound alike, because each core has its own:
+
+                               syncer    learner
+    send a message             Send      Say
+    free a pseudo-gradient     Discard   Forget
+
+Slow effects report their result as an event:
+
+    Merge                    Merged or MergeFailed
+    Persist                  Persisted
+    Connect                  LinkUp or LinkDown
+    CutOrder, InstallOrder   a later StepBoundary
+    Upload                   Uploaded or UploadFailed
+    Fetch                    Fetched or FetchFailed
+    ReadOwn                  OwnFragmentRead for each fragment, then OwnWeightsRead
+    UploadInitial            InitialUploaded
 """
 
 from __future__ import annotations
@@ -58,7 +75,7 @@ class Credit:
     seat: int
     """Whose count it adds to: the site's index in the run, which a replacement site inherits."""
     work: float
-    """The amount, in the unit of the run's length."""
+    """The amount, in the unit of the run's length, such as tokens or steps."""
     position: int = 0
     """If each site trains on a slice of every batch: how far the merged steps reach, in the order
     of samples that all sites share. Otherwise 0."""
@@ -75,7 +92,7 @@ class MergeTerm:
     weight: float
     """Its weight in the average."""
     scale: float
-    """The factor by which its values are multiplied first."""
+    """The factor by which its values are multiplied before they are averaged."""
     is_guest: bool = False
     """Whether it comes from a guest, a learner that isn't trusted."""
     counts: float = 1.0
@@ -100,7 +117,9 @@ class Merge:
 
     fragment: int
     version: int
+    """The number of the new version."""
     round: int = 0
+    """The number of the round that has collected the pseudo-gradients."""
     terms: tuple[MergeTerm, ...] = ()
     """The pseudo-gradients, sorted by learner. Version 0 has none."""
     merged_tokens: int = 0
@@ -134,8 +153,11 @@ class Persist:
     """Write a decision other than a merge to the run's log, then report `Persisted(number)`."""
 
     number: int
+    """Counts the run's decisions."""
     kind: str
+    """What kind of decision this is (`method/journal.py`)."""
     fields: tuple[tuple[str, str], ...]
+    """Its details, as (name, value) pairs."""
     reason: Reason
 
 
@@ -171,6 +193,7 @@ class CutOrder:
     id: PseudoGradientId
     reason: Reason
     coding: Coding = USUAL
+    """How to compress the pseudo-gradient: with the run's codec, or to 2 bits per value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,23 +204,26 @@ class InstallOrder:
 
         "set"    parameters = new version
         "keep"   parameters = new version + (parameters - base) - scale * merged pseudo-gradient
-
-    `merged_number` is the number of the learner's pseudo-gradient in the new version (0 if none).
-    That work is now in the version, so it is subtracted to avoid having it twice.
-
-    `scale` is normally 1. It is 0 if there is nothing to subtract, and can be in between under
-    `unmerged = "drop"` (`weights.scale_of`). It deliberately isn't the `MergeTerm.scale` of the
-    merge. If the merge applied only 3/5 of the work because another learner was late, that
-    learner's work supplies the other 2/5 later, so this learner must not send them again. And work
-    that didn't count because its dataset was ahead (`MergeTerm.counts`) must be subtracted too, or
-    it would pile up.
     """
 
     fragment: int
     version: int
     rule: str
+    """"set" or "keep"."""
     merged_number: int
+    """The number of the learner's pseudo-gradient in the new version; 0 if none. That work is now
+    in the version, so it is subtracted to avoid having it twice."""
     scale: float
+    """How much of that pseudo-gradient to subtract: normally 1, and 0 if there is nothing to
+    subtract. It can be in between with the setting `unmerged = "drop"` (`weights.scale_of`).
+
+    This deliberately isn't `MergeTerm.scale`, for two reasons:
+
+    * If the merge applied only 3/5 of the work because another learner was late, that learner's
+      work supplies the other 2/5 later. So this learner must not send them again.
+    * Work that didn't count because its dataset was ahead (`MergeTerm.counts`) must be subtracted
+      too, or it would pile up.
+    """
     reason: Reason
 
 
@@ -228,14 +254,15 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Download `version` of a fragment, or a later version. With `full`, download all values
-    instead of the changes since the version that the learner has.
-    """
+    """Download `version` of a fragment, or a later version."""
 
     fragment: int
     version: int
     digest: str
+    """The digest that the syncer has announced for `version`."""
     full: bool
+    """Whether to download all values, instead of the changes since the version that the learner
+    has."""
     reason: Reason
 
 
@@ -259,14 +286,14 @@ class ForgetOwn:
 class UploadInitial:
     """Upload these fragments of the learner's own weights as version 0. Skip any fragment that the
     syncer gets from another learner meanwhile.
-
-    If the weights `are_installed` as version 0, read them from that copy, because the loop may have
-    changed the model since.
     """
 
     reason: Reason
     fragments: tuple[int, ...] = ()
+    """In the order in which to upload them."""
     are_installed: bool = False
+    """Whether the weights are installed as version 0. If so, read them from that copy, because the
+    loop may have changed the model since."""
 
 
 @dataclass(frozen=True, slots=True)

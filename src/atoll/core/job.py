@@ -14,6 +14,10 @@ batches of 8, an accumulation of 4 and 100 steps:
 That works for a *trainer*, which Atoll can reconfigure and stop. A plain *loop* runs to its own end
 (`Job.ends_itself`), so each site trains on a slice of every batch instead.
 
+The user can also divide the work with *placeholders* in a site's command, which Atoll replaces
+before the script starts: `{batch:N}` with a smaller batch size, and `{length:N}` with a shorter
+length. The job then has these divided numbers.
+
 The syncer adds what changes while the run goes on: the factor for the learning rate
 (`workload/learning_rate.py`), a loop's slice (`workload/slices.py`), and which samples a site reads
 (`workload/leases.py`).
@@ -22,14 +26,12 @@ The syncer adds what changes while the run goes on: the factor for the learning 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal
 
 from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders, division_of
 from atoll.core.settings import LARGEST_BUDGET, Training
 
-T = TypeVar("T")
 MIN_SLICE_SAMPLES = 2
 """With one sample, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
 
@@ -81,10 +83,12 @@ class Data:
         """How many samples one batch of all `replicas` processes uses up. If the sampler packs or
         repeats samples, this is the mean over an epoch.
         """
-        stated = max(1, self.batch_size) * max(1, replicas)
+        nominal_size = max(1, self.batch_size) * max(1, replicas)
         # A plain sampler's batch count is the samples over the batch size, rounded up or down.
-        is_plain = abs(self.num_rows / stated - self.num_batches) < 1
-        return stated if is_plain or not self.num_batches else self.num_rows / self.num_batches
+        is_plain = abs(self.num_rows / nominal_size - self.num_batches) < 1
+        if is_plain or not self.num_batches:
+            return nominal_size
+        return self.num_rows / self.num_batches
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +136,7 @@ class Job:
             steps = math.ceil(self.epochs * math.ceil(self.data.num_batches / accumulation))
         else:
             steps = self.steps * (self.accumulation // accumulation)
-        return min(LARGEST_BUDGET, steps)
+        return min(LARGEST_BUDGET, steps)  # the longest length that a run may have
 
     @property
     def global_batch_size(self) -> int:
@@ -178,8 +182,8 @@ class Assignment:
     or else why the batch stays whole."""
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
     """How `Site.share` keeps the sites from reading the same samples. `own`: each site has its own
-    order. `leased`: the run hands out batches. `interleaved`: each site takes every M-th sample of
-    a stream. `sliced`: each site takes a slice of every batch."""
+    order. `leased`: the run hands out batches. `interleaved`: each site takes every n-th sample of
+    a stream, for n sites. `sliced`: each site takes a slice of every batch."""
     scales_rate: bool = True
     """Whether the run may scale the learning rate. It only does so for a fine-tune."""
     ends_itself: bool = False
@@ -188,11 +192,11 @@ class Assignment:
 
 def assign(job: Job, run: RunRules) -> Assignment:
     """What a site with this job does in this run. This is a pure function."""
-    batch = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
+    rule = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
     # The batch shrinks by two factors: a placeholder's, and then that of the accumulation.
     by_placeholder = run.placeholders.division
     by_accumulation = 1
-    if batch == "divided":
+    if rule == "divided":  # by its largest divisor that doesn't exceed the number of sites
         by_accumulation = division_of(job.accumulation, run.num_sites // by_placeholder)
     accumulation = job.accumulation // by_accumulation
     batch_size = job.data.batch_size
@@ -204,33 +208,34 @@ def assign(job: Job, run: RunRules) -> Assignment:
         accumulation=accumulation,
         division=by_accumulation * by_placeholder,
         step_size=batch_size * max(1, job.replicas) * accumulation,
-        steps=min(LARGEST_BUDGET, _steps_without_help(job, run, batch, accumulation)),
-        batch=batch,
-        reading=_reading(job, batch),
+        steps=min(LARGEST_BUDGET, _steps_without_help(job, run, rule, accumulation)),
+        batch=rule,
+        reading=_reading(job, rule),
         scales_rate=job.training == "supervised",
         ends_itself=job.ends_itself and not run.has_length,
     )
 
 
-def _steps_without_help(job: Job, run: RunRules, batch: BatchRule, accumulation: int) -> int:
+def _steps_without_help(job: Job, run: RunRules, rule: BatchRule, accumulation: int) -> int:
     """The steps that this site would need for all of the work, with this accumulation.
 
     Placeholders have changed the command before the job was read from it, so that is undone here.
     """
     steps = job.steps_with(accumulation)
-    if job.ends_itself and batch in PLACEHOLDER_RULES:
+    if job.ends_itself and rule in PLACEHOLDER_RULES:
         return steps * run.num_sites  # the loop in the command is only this site's share
     if job.steps:
         return steps * run.placeholders.division  # half the batch needs twice the steps
     return steps  # an epoch of smaller batches already has more steps
 
 
-def _reading(job: Job, batch: BatchRule) -> Literal["own", "leased", "interleaved", "sliced"]:
+def _reading(job: Job, rule: BatchRule) -> Literal["own", "leased", "interleaved", "sliced"]:
     """The value of `Assignment.reading` for a job with this batch rule."""
-    if batch == "sliced":
+    if rule == "sliced":
         return "sliced"
+    # A loop does only a part of the work if the run stops it, or a placeholder has divided it.
     # A loop that does all the work anyway may as well keep its own order.
-    is_partial_loop = batch in ("own_length", *PLACEHOLDER_RULES) and job.data.num_batches > 0
+    is_partial_loop = rule in ("own_length", *PLACEHOLDER_RULES) and job.data.num_batches > 0
     can_lease = job.data.order == "indexed" and job.data.num_rows != 0
     if can_lease and (is_partial_loop or not job.ends_itself):
         return "leased"
@@ -242,8 +247,8 @@ def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
     if run.placeholders.division > 1:
         # With 4 sites and a batch that a placeholder has halved, the accumulation is halved too.
         num_sites = run.num_sites // run.placeholders.division
-        rest = replace(run, num_sites=num_sites, placeholders=NO_PLACEHOLDERS)
-        return "divided" if _rule_for_trainer(job, rest) == "divided" else "marked"
+        remaining = replace(run, num_sites=num_sites, placeholders=NO_PLACEHOLDERS)
+        return "divided" if _rule_for_trainer(job, remaining) == "divided" else "marked"
     if run.num_sites == 1:
         return "alone"
     if not run.divide_batch:
@@ -272,43 +277,3 @@ def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
     if job.data.order != "indexed":
         return "no_loader"
     return "sliced" if job.data.batch_size >= 2 * job.least_rows else "too_small"
-
-
-class BatchSlice(NamedTuple):
-    """A site's part of every batch, as fractions: (0.5, 1.0) is the second half."""
-
-    start: float = 0.0
-    stop: float = 1.0
-
-    @property
-    def size(self) -> float:
-        """The slice's share of a batch."""
-        return self.stop - self.start
-
-    def of(self, batch: Sequence[T], least_rows: int) -> Sequence[T]:
-        """The slice's samples in `batch`, but at least `least_rows` of them.
-
-        A batch of even size is split into slices of even size, because mixup pairs up its samples.
-        """
-        num_pairs = len(batch) // 2
-        start = 2 * round(self.start * num_pairs)
-        stop = len(batch) if self.stop == 1 else 2 * round(self.stop * num_pairs)
-        if stop - start < least_rows:  # the short last batch of an epoch
-            start = max(0, min(start, len(batch) - least_rows))
-            stop = start + least_rows
-        return batch[start:stop]
-
-
-WHOLE, NO_SLICE = BatchSlice(), BatchSlice(0.0, 0.0)
-
-
-class Stretch(NamedTuple):
-    """The slice that a site trains on from `first_sample` on, until the next stretch begins.
-
-    `first_sample` is a position in the order of samples that all sites share. The slice repeats
-    every `period` samples. That is the batch size, or the smallest batch size if the sites' differ.
-    """
-
-    first_sample: int
-    period: int
-    part: BatchSlice

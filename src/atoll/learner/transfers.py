@@ -30,7 +30,7 @@ from atoll.common.links import BadCopyError, GivenUpError, LinkError, RefusedErr
 from atoll.common.links.transfer_threads import Connection
 from atoll.common.links.transport import TileUpload, Transport
 from atoll.common.store.log.chain import tile_digest, version_digest
-from atoll.common.store.log.values import Arrivals
+from atoll.common.store.log.download import Arrivals
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, digest_of_weights

@@ -7,7 +7,7 @@ or an export, starts from a full copy or from the version that it already has, a
     published(v + 1) = published(v) + decode(increment)
 
 The multiplication (inside decode) and the addition are rounded separately, never fused, so every
-device gets the same result. `common/store/log/values.py` reads the files of an `Update`, and checks
+device gets the same result. `common/store/log/download.py` reads an `Update`'s files, and checks
 them.
 """
 

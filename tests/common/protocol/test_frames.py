@@ -14,8 +14,8 @@ from atoll.common.protocol import WireError
 from atoll.common.protocol.constants import LEARNER_FRAME_BYTES, PROTOCOL, check_protocol
 from atoll.common.protocol.frames import decode, encode
 from atoll.core import messages as msg
+from atoll.core.batch_slices import BatchSlice
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.job import BatchSlice
 from atoll.core.messages import LearnerReport, News
 from atoll.core.scaling import Scaling
 from common.protocol.samples import of_class

@@ -17,7 +17,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import atoll
-from atoll.core.job import NO_SLICE, BatchSlice, Job, RunRules, Stretch, assign
+from atoll.core.batch_slices import NO_SLICE, BatchSlice, Stretch
+from atoll.core.job import Job, RunRules, assign
 from atoll.core.messages import Granted, RunProgress
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings

@@ -35,7 +35,8 @@ from atoll.common.protocol.constants import COMMIT, INITIAL, PSEUDO_GRADIENT, Co
 from atoll.common.store.interface import Body
 from atoll.common.store.log import TileDamaged
 from atoll.common.store.log.chain import Chain, tile_digest
-from atoll.common.store.log.values import Arrivals, CopyDiffers, Download, TileReader
+from atoll.common.store.log.download import Arrivals, CopyDiffers, Download
+from atoll.common.store.log.values import TileReader
 from atoll.core.ids import PseudoGradient
 from atoll.tensors import Layout
 from atoll.tensors.published import Published, Update, Version

@@ -22,7 +22,8 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from atoll.core.job import MIN_SLICE_SAMPLES, PLACEHOLDER_RULES, WHOLE, BatchRule
+from atoll.core.batch_slices import WHOLE
+from atoll.core.job import MIN_SLICE_SAMPLES, PLACEHOLDER_RULES, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
 from atoll.core.quality import is_short, outlook

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from atoll.core.job import Stretch
+from atoll.core.batch_slices import Stretch
 from atoll.core.method.interface import MemberView
 from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
 from atoll.core.settings import ProtocolSettings, RunSettings

@@ -26,9 +26,9 @@ import json
 from dataclasses import replace
 from itertools import count
 
+from atoll.core.batch_slices import BatchSlice
 from atoll.core.bounded import remember
 from atoll.core.events import NEVER
-from atoll.core.job import BatchSlice
 from atoll.core.method.interface import Fields, MemberView
 from atoll.core.plans import NO_PLAN, Plan
 from atoll.core.reasons import ENDED, SUSPENDED

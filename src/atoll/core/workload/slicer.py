@@ -25,7 +25,8 @@ from itertools import count, islice
 from typing import Any, NamedTuple
 
 from atoll.core.arithmetic import ceil_div
-from atoll.core.job import WHOLE, Job, Stretch
+from atoll.core.batch_slices import WHOLE, Stretch
+from atoll.core.job import Job
 from atoll.core.messages import RunProgress
 from atoll.core.received import Sliced
 from atoll.core.workload.dealing import LoaderState

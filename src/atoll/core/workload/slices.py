@@ -27,8 +27,8 @@ from bisect import bisect_right
 from collections.abc import Sequence
 
 from atoll.core.arithmetic import ceil_div, total
+from atoll.core.batch_slices import NO_SLICE, WHOLE, BatchSlice, Stretch
 from atoll.core.events import NEVER
-from atoll.core.job import NO_SLICE, WHOLE, BatchSlice, Stretch
 from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason

@@ -17,9 +17,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from atoll.core.batch_slices import WHOLE, BatchSlice
 from atoll.core.bounded import capped_sum
 from atoll.core.events import NEVER
-from atoll.core.job import WHOLE, BatchSlice
 from atoll.core.method.interface import MemberView, RunView
 from atoll.core.plans import NO_PLAN, Plan, difference
 from atoll.core.quality import UNKNOWN, Extent

@@ -30,7 +30,8 @@ from torch.utils.data import DataLoader
 from atoll.common.protocol import site
 from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.protocol.limits import LONGEST_REMARK
-from atoll.core.job import WHOLE, Assignment, Job, assign
+from atoll.core.batch_slices import WHOLE
+from atoll.core.job import Assignment, Job, assign
 from atoll.core.outcomes import Refused
 from atoll.core.placeholders import (
     NO_PLACEHOLDERS,

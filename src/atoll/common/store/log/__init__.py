@@ -9,6 +9,7 @@ resumes from them after a restart. The model is split into *fragments*, each mer
     writer.py      takes over a run, and adds entries
     snapshots.py   the state after an entry, so that reading can start there
     chain.py       which files make up a version; `values.py` reads and writes them
+    download.py    chooses the fewest files that bring a reader to the newest version
     retention.py   deletes what is no longer needed
     versions.py    follows the log, to find each fragment's newest files
     core_state.py  reads the syncer's state from a snapshot

@@ -38,9 +38,10 @@ FEW_INCREMENTS = 2
 
 
 class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The files of one version: a full copy or an increment. Their names begin with `name`."""
+    """The files of one version: a full copy or an increment."""
 
     name: str
+    """The `version_name`, such as `f/03/00000017-0002-000031.step`."""
     digest: str
     """The version's digest (`version_digest`)."""
     tiles: tuple[str, ...]
@@ -48,6 +49,7 @@ class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
     num_spares: int
     """The number of parity files: one for each merger that has written this version."""
     num_bytes: int
+    """The size of all tiles, without the parity files."""
     squares: float
     """The sum of the squared values in the files, leaving out the model's buffers."""
     checksum: int = 0
@@ -57,7 +59,8 @@ class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def version(self) -> int:
-        return place_of(self.name)[1]
+        _, version = place_of(self.name)
+        return version
 
     @property
     def is_full(self) -> bool:
@@ -77,6 +80,7 @@ class Saved(msgspec.Struct, frozen=True):
     tiles: dict[int, str] = {}
     """The digest of each tile, by tile number."""
     num_bytes: int = 0
+    """The size of these tiles' files."""
     squares: tuple[float, ...] = ()
     """Each tile's sum of squares, kept apart so that rounding is the same for any number of
     mergers.
@@ -124,7 +128,13 @@ class Chain(msgspec.Struct, frozen=True):
     """A fragment's newest full copy, and the increments up to its newest version.
 
     `increments` may begin before the full copy. Learners use these earlier increments to catch up,
-    and mergers to rebuild their state.
+    and mergers to rebuild their state. With a full copy of version 16 and the increments 15 to 19:
+
+        newest      increment 19
+        needed      the full copy, and the increments 17 to 19
+        after(17)   the increments 18 and 19
+        after(13)   None, because increment 14 is gone
+        until(17)   a chain of the full copy and the increments 15 to 17
     """
 
     full: Stored
@@ -176,7 +186,7 @@ class Chain(msgspec.Struct, frozen=True):
             increments = max(increments or (), after_full_copy, key=len)
         if not increments:  # the reader is up to date, but `newest` must still give its version
             increments = self.increments[-1:]
-        return Chain(replace(self.full, varied=()), increments)
+        return Chain(replace(self.full, varied=()), increments)  # a download doesn't use `varied`
 
     def folded(self, full: Stored) -> Chain:
         """This chain with `full` as its full copy, and without the increments that are now
@@ -189,7 +199,8 @@ class Chain(msgspec.Struct, frozen=True):
         # Keep some increments from before the new copy: for a reader that is behind, up to
         # `num_cheaper` of them are a smaller download than the copy.
         num_cheaper = full.num_bytes // self.newest.num_bytes
-        num_kept = max(KEPT_INCREMENTS, num_cheaper, self.version - full.version)
+        num_after_copy = self.version - full.version
+        num_kept = max(KEPT_INCREMENTS, num_cheaper, num_after_copy)
         return Chain(full, self.increments[-num_kept:])
 
 
@@ -201,7 +212,11 @@ def extended(chain: Chain | None, new: Stored) -> Chain:
 
 
 def version_name(fragment: int, version: int, epoch: int, attempt: int, form: str) -> str:
-    """The common prefix of the names of a version's files. `form` is `INCREMENT` or `ALL`."""
+    """The common prefix of the names of a version's files. `form` is `INCREMENT` or `ALL`.
+
+    `epoch` is the number of the run's owner. With `attempt`, it keeps two tries at the same version
+    from using the same name.
+    """
     return f"{VERSIONS}/{fragment:02d}/{version:08d}-{epoch:04d}-{attempt:06d}.{form}"
 
 

@@ -28,15 +28,17 @@ from atoll.tensors.settings import Merging
 T = TypeVar("T")
 
 DIGEST_LENGTH = 64
+"""The characters of a SHA-256 digest in hex."""
 _RUN_NAME = re.compile(r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """A process that writes the log. `token` identifies it, since process IDs get reused."""
+    """A process that writes the log."""
 
     host: str
     pid: int
     token: str
+    """A random string that identifies the process, since process IDs get reused."""
     is_rollback: bool = False
     """Whether the process is `atoll rollback`, which gives the run back to its syncer afterwards.
     """
@@ -46,10 +48,12 @@ class Owner(msgspec.Struct, frozen=True):
 
 
 class Begun(msgspec.Struct, frozen=True, tag="begun"):
-    """The first fact of a run. `numbers` are the settings that can't change."""
+    """The first fact of a run."""
 
     run: str
+    """The run's name."""
     numbers: dict[str, Any]
+    """The settings that can't change, by name."""
 
 
 class LaidOut(msgspec.Struct, frozen=True, tag="layout"):
@@ -64,8 +68,11 @@ class Decided(msgspec.Struct, frozen=True, tag="decision"):
     """
 
     number: int
+    """Counts the run's decisions. It isn't the number of the entry."""
     kind: str
+    """What kind of decision this is (`core/method/journal.py`)."""
     fields: tuple[tuple[str, str], ...]
+    """Its details, as (name, value) pairs."""
 
 
 class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
@@ -100,12 +107,14 @@ class Revoked(msgspec.Struct, frozen=True, tag="revoked"):
 
     name: str
     at_ms: int
+    """In milliseconds since 1970."""
 
 
 class Moved(msgspec.Struct, frozen=True, tag="moved"):
     """The run was moved to this place, and continues only there."""
 
     place: str
+    """The address of the run's new store."""
 
 
 class Stopped(msgspec.Struct, frozen=True, tag="stopped"):
@@ -127,20 +136,22 @@ class Usage(msgspec.Struct, frozen=True):
     at: float
     cost: float
     price_per_hour: float
+    """The rate at which `cost` was growing at that time."""
     training_since: float | None
+    """When training began; None if it hasn't yet."""
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One file of the log.
-
-    `after` is the digest of the previous entry. `epoch` increases whenever a new owner takes over.
-    """
+    """One file of the log."""
 
     after: str
+    """The digest of the previous entry; empty in the first."""
     epoch: int
+    """Increases whenever a new owner takes over the run."""
     owner: Owner
     facts: tuple[Fact, ...] = ()
     format: int = FORMAT
+    """The version of the file format."""
     usage: Usage | None = None
     """A syncer adds this to every entry. It isn't a `Fact`, so that older readers can skip it."""
 
@@ -181,9 +192,9 @@ def unseal(name: str, body: bytes) -> tuple[str, bytes]:
     text = body[DIGEST_LENGTH + 1 : -1]  # each of the two ends with a newline
     if hashlib.sha256(text).hexdigest() != digest or len(body) != DIGEST_LENGTH + len(text) + 2:
         raise LogDamaged(name, "its content doesn't match its digest")
-    refused = other_format(msgspec.json.decode(text, type=Formatted).format)
-    if refused:
-        raise OtherVersion(name, refused)
+    why_unreadable = other_format(msgspec.json.decode(text, type=Formatted).format)
+    if why_unreadable:
+        raise OtherVersion(name, why_unreadable)
     return digest, text
 
 

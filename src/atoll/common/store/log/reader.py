@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from atoll.common.store import LateListing
 from atoll.common.store.disk import Disk
@@ -38,6 +38,7 @@ from atoll.common.store.log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
 from atoll.common.store.places import is_bucket, store_at
 
 LOG = "log"
+"""The folder of the entries."""
 
 
 class Trimmed(Exception):
@@ -49,6 +50,7 @@ class Cursor:
     """A position in the log: the `number`, `digest` and `epoch` of the last entry that was read."""
 
     blobs: Blobs
+    """The run's store: a folder or a bucket."""
     number: int = 0
     digest: str = ""
     epoch: int = 0
@@ -66,7 +68,7 @@ class Cursor:
         digest, text = unseal(name, body)
         entry = decoded(name, text, Entry)
         if entry.after != self.digest:
-            self._refuse(name, "it doesn't follow the entry before it")
+            self._raise_for_gap(name, "it doesn't follow the entry before it")
         self.number, self.digest, self.epoch = self.number + 1, digest, entry.epoch
         return entry
 
@@ -75,15 +77,15 @@ class Cursor:
         while True:
             while (entry := self.read()) is not None:
                 yield entry
-            later = own_names(self.blobs, LOG, after=entry_name(self.number))
-            if not later:
+            later_names = own_names(self.blobs, LOG, after=entry_name(self.number))
+            if not later_names:
                 return
             name = entry_name(self.number + 1)
-            if later[0] != name:
-                self._refuse(name, f"it is missing, but {later[0]} exists")
+            if later_names[0] != name:
+                self._raise_for_gap(name, f"it is missing, but {later_names[0]} exists")
             # Otherwise the next entry was written just now, so read on.
 
-    def _refuse(self, name: str, reason: str) -> None:
+    def _raise_for_gap(self, name: str, reason: str) -> NoReturn:
         """Raise `LogDamaged`, or `Trimmed` if a newer snapshot explains it."""
         snapshots = own_names(self.blobs, SNAPSHOTS)
         if snapshots and number_in(snapshots[-1]) > self.number:
@@ -137,7 +139,7 @@ def read_run(blobs: Blobs) -> Recovered:
     check_first_entry(blobs)
     while True:
         try:
-            return _read(blobs)
+            return _read_once(blobs)
         except Trimmed:
             continue  # a newer snapshot replaced the entries while we were reading
 
@@ -154,46 +156,48 @@ def check_first_entry(blobs: Blobs) -> None:
             unseal(name, body)
 
 
-def _read(blobs: Blobs) -> Recovered:
+def _read_once(blobs: Blobs) -> Recovered:
     """Make one attempt to read the run. Raises `Trimmed` if the caller should try again."""
-    snapshot, damage = _newest_snapshot(blobs)
-    end = Cursor(blobs)
-    owners: tuple[int, ...] = ()
+    snapshot, snapshot_error = _newest_snapshot(blobs)
+    cursor = Cursor(blobs)
+    takeovers: tuple[int, ...] = ()
     if snapshot is not None:
-        end = Cursor(blobs, snapshot.entry, snapshot.digest, snapshot.epoch)
-        owners = snapshot.owners
+        cursor = Cursor(blobs, snapshot.entry, snapshot.digest, snapshot.epoch)
+        takeovers = snapshot.owners
     try:
-        entries, owners = _read_further(end, owners)
+        entries, takeovers = _read_entries(cursor, takeovers)
     except Trimmed:
-        if damage is not None:
+        if snapshot_error is not None:
             # The newer snapshot is the damaged one, and the log before it is already deleted.
             # Another attempt would end in the same way.
-            raise damage from None
+            raise snapshot_error from None
         raise
     if not entries and snapshot is None:
-        raise damage or RunNotFound("there is no run here")
+        raise snapshot_error or RunNotFound("there is no run here")
     notes = []
-    if damage is not None:
-        notes.append(f"{damage.what}; using an older one and the log instead")
+    if snapshot_error is not None:
+        notes.append(f"{snapshot_error.what}; using an older one and the log instead")
     if not entries and not own_names(blobs, LOG):  # retention never deletes the first entry
         lost = "Later merges and revocations are lost, and running sites must be restarted"
-        notes.append(f"the log is missing; continuing from snapshot {end.number}. {lost}")
-    return Recovered(snapshot, entries, end, owners, tuple(notes))
+        notes.append(f"the log is missing; continuing from snapshot {cursor.number}. {lost}")
+    return Recovered(snapshot, entries, cursor, takeovers, tuple(notes))
 
 
-def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
-    """Read all remaining entries, which moves the cursor `end` to the end of the log.
+def _read_entries(
+    cursor: Cursor, takeovers: tuple[int, ...]
+) -> tuple[list[Entry], tuple[int, ...]]:
+    """Read all remaining entries, which moves the cursor to the end of the log.
 
-    Returns the entries, and `owners` plus the number of each entry that begins a new epoch.
+    Returns the entries, and `takeovers` plus the number of each entry that begins a new epoch.
     """
     entries: list[Entry] = []
-    epoch = end.epoch
-    for entry in end.read_to_end():
+    epoch = cursor.epoch
+    for entry in cursor.read_to_end():
         entries.append(entry)
         if entry.epoch > epoch:
-            owners = (*owners, end.number)
+            takeovers = (*takeovers, cursor.number)
             epoch = entry.epoch
-    return entries, owners
+    return entries, takeovers
 
 
 def _newest_snapshot(blobs: Blobs) -> tuple[Snapshot | None, LogDamaged | None]:
@@ -216,6 +220,7 @@ def _newest_snapshot(blobs: Blobs) -> tuple[Snapshot | None, LogDamaged | None]:
 def blobs_of(root: Path | str, run: str, disk: Disk | None = None) -> Blobs:
     """The store for a new or existing run. Raises OtherVersion if an older Atoll wrote it."""
     address = f"{root}/{checked_name(run)}"
+    # Only older versions of Atoll wrote manifests.
     if not is_bucket(address) and any(Path(address).glob("manifest-*.json")):
         fix = "continue with the version that wrote it, or start a new run in another folder"
         raise OtherVersion(address, f"was written by an older version of Atoll: {fix}")
@@ -233,13 +238,14 @@ def is_being_written(blobs: Blobs, within_s: float) -> bool:
     This works even if our clock differs from the syncer's. Raises LateListing if the store's
     listing hides entries that exist.
     """
-    last = max(map(number_in, own_names(blobs, LOG)), default=0)
-    until_s = time.monotonic() + within_s
-    while blobs.get(entry_name(last + 1)) is None:
-        if last == 0 or time.monotonic() > until_s:
+    last_number = max(map(number_in, own_names(blobs, LOG)), default=0)
+    deadline_s = time.monotonic() + within_s
+    while blobs.get(entry_name(last_number + 1)) is None:
+        if last_number == 0 or time.monotonic() > deadline_s:
             return False
         time.sleep(blobs.poll_s)
-    if not own_names(blobs, LOG, after=entry_name(last)):
+    # We have just read the new entry, so a listing must show it.
+    if not own_names(blobs, LOG, after=entry_name(last_number)):
         raise LateListing
     return True
 
