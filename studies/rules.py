@@ -21,7 +21,7 @@ import torch
 
 import atoll
 from atoll.core.method import intervals, weights
-from atoll.core.method.sync_interval import Timing
+from atoll.core.method.links import Timing
 from atoll.core.scaling import Scaling
 from atoll.core.workload import learning_rate as scaling
 from harness import SEEDS, parser_of, thin_link, write_results

@@ -6,7 +6,8 @@ import pytest
 
 from atoll.core.job import Data, Job, RunRules, assign
 from atoll.core.messages import LearnerReport
-from atoll.core.placeholders import Placeholders, divided, for_loop, for_trainer
+from atoll.core.placeholder_advice import for_loop, for_trainer
+from atoll.core.placeholders import Placeholders, divided
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE
 from atoll.core.settings import SettingsError

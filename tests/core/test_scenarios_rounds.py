@@ -15,7 +15,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradientId
 from atoll.core.states import INITIAL
-from atoll.core.syncer.status import fragment_activity
+from atoll.core.syncer.waiting import fragment_activity
 from atoll.simulator.network import Link
 from pair import (
     HandLearner,

@@ -8,13 +8,8 @@ from typing import Any
 
 import pytest
 
-from atoll.core.settings import (
-    ProtocolSettings,
-    RunSettings,
-    SettingsError,
-    refuse_unknown,
-    unknown_key,
-)
+from atoll.core.setting_keys import refuse_unknown, unknown_key
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 
 
 def test_default_settings() -> None:

@@ -19,7 +19,7 @@ is_name = re.compile(rf"[A-Za-z0-9_-]{{1,{LONGEST_NAME}}}").fullmatch
 """Whether a string is a valid learner name. Names appear in paths and in pseudo-gradient IDs."""
 Coding = Literal["usual", "int2"]
 """How a pseudo-gradient or a version is compressed: with the run's codec, or to 2 bits per value
-for slow links (`method/sync_interval.py`).
+for slow links (`method/codings.py`).
 """
 USUAL: Final = "usual"
 

@@ -13,7 +13,10 @@ later. (A decision's `Reason` may carry a problem, and `troubles.py` lists a sit
 
 Snapshots, messages and files hold a problem as JSON (`encode`), because their decoders can't tell
 the members of a union of dataclasses apart. Problems compare by value, which is how `atoll up`
-prints each problem once.
+prints each problem once. Fields named `first` and `second` are the names of two sites.
+
+To add a problem, add its class to `Problem`, and its text to `explain.py`. Its fields may have the
+types `str`, `bool`, `int`, `float` and `tuple[str, ...]`.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class SavesNoTime:
     """Atoll can't divide a training loop, so each site would do all of the work."""
 
     because: str
+    """Why the loop can't be divided, as a clause that follows "because"."""
     suggestion: str
     """The site's own suggestion for its command; empty if it has none."""
 
@@ -88,10 +92,11 @@ class SitesMissing:
 
 @dataclass(frozen=True, slots=True)
 class SitesAwaited:
-    """The run can't advance until these sites arrive. After `left_s` it is suspended."""
+    """The run can't advance until these sites arrive."""
 
     sites: tuple[str, ...]
     left_s: float
+    """The seconds from now until the run is suspended."""
     is_merging_paused: bool
     can_remove: bool
     """Whether the run could go on without `sites[0]`."""
@@ -218,13 +223,14 @@ def decode(encoded: str) -> Problem | None:
     try:
         name, facts = json.loads(encoded)
         kind = _TYPES[name]
-        problem: Problem = kind(*(_fact(facts[each.name], str(each.type)) for each in fields(kind)))
+        values = [_checked(facts[field.name], str(field.type)) for field in fields(kind)]
+        problem: Problem = kind(*values)
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     return problem
 
 
-def _fact(value: object, annotation: str) -> object:
+def _checked(value: object, annotation: str) -> object:
     """Check a decoded JSON value against a field's type annotation, which is given as a string.
 
     Returns the value, with a list turned into a tuple. Raises TypeError for a wrong type, a number
@@ -237,6 +243,6 @@ def _fact(value: object, annotation: str) -> object:
             0 <= number <= LARGEST_FACT
         ):
             return number
-        case "tuple[str, ...]", [_, *_] as items:
-            return tuple(_fact(item, "str") for item in items)
+        case "tuple[str, ...]", [_, *_] as items:  # a list with at least one item
+            return tuple(_checked(item, "str") for item in items)
     raise TypeError(f"expected {annotation}")

@@ -6,21 +6,21 @@
 
 Users write them in a *run file* (TOML), apart from the fields with `metadata=INTERNAL`. The other
 fields' docstrings become docs/settings.md. Invalid settings raise an error that says how to fix
-them. For an unknown key, the error suggests the closest known one.
+them. `setting_keys.py` checks for unknown keys.
 
 The letters are the paper's: M sites train a model that is split into P *fragments*. Each fragment
 is merged every H steps, in a *round* that needs K sites and takes tau steps. Each merge makes a new
-*version* of the fragment. A *guest* is a site that the run doesn't trust.
+*version* of the fragment. A *guest* is a site that the run doesn't trust. A parameter
+`needed_steps` is how many steps the network links need to transfer all fragments once.
 """
 
 from __future__ import annotations
 
-import difflib
 import math
 import operator
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, is_dataclass, replace
-from typing import Any, Literal, get_args, get_type_hints
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from atoll.core.arithmetic import total
 from atoll.core.ids import Coding, is_name
@@ -36,11 +36,6 @@ INTERNAL = {"internal": True}
 """The metadata of a field that a run file can't set, because Atoll computes it or nobody would
 need a different value. Simulations, studies and tests do set these fields.
 """
-
-
-def names_for_users(kind: Any) -> tuple[str, ...]:
-    """The fields that a run file may set."""
-    return tuple(setting.name for setting in fields(kind) if setting.metadata != INTERNAL)
 
 
 Receipt = Literal["overwrite", "keep"]
@@ -196,8 +191,8 @@ class ProtocolSettings:
     @property
     def shortest_H(self) -> int:  # noqa: N802  # the method's own letter
         """The smallest `first_H` that works with P and tau, but at least a quarter of H."""
-        overlap = 0 if self.tau == "auto" else self.tau
-        return min(self.H, max(self.H // 4, _fewest_first_steps(self.P), overlap + 1))
+        tau_steps = 0 if self.tau == "auto" else self.tau
+        return min(self.H, max(self.H // 4, _fewest_first_steps(self.P), tau_steps + 1))
 
     def rounds_within(self, num_steps: int, needed_steps: int = 0) -> int:
         """How many rounds a fragment gets in the first `num_steps` steps of a run, rounded up."""
@@ -205,7 +200,8 @@ class ProtocolSettings:
         while num_steps > 0 and version < self.growing_rounds:
             num_steps -= self.interval_steps(version, needed_steps)
             version += 1
-        return version + math.ceil(max(0, num_steps) / max(self.H, needed_steps))
+        full_interval_steps = max(self.H, needed_steps)  # once the interval has stopped growing
+        return version + math.ceil(max(0, num_steps) / full_interval_steps)
 
     def installs_at_a_boundary(self, tau: int) -> int:
         """How many new versions a learner may apply between two steps: as many as arrive in tau
@@ -314,6 +310,17 @@ class RunSettings:
         """How many samples or streams the run file says to hand out; 0 if it names none."""
         return self.dataset_items or self.num_streams
 
+    # The next three properties read `data`, `shares` and `shared_items` in different ways:
+    #
+    #     the run file has      distribution   has_own_data   data_rule
+    #     none of them          auto           False          auto
+    #     data = "same"         iid            False          same
+    #     data = "own"          auto           True           own
+    #     data = "iid"          iid            False          own
+    #     data = "non-iid"      non-iid        True           own
+    #     only shares           non-iid        True           own
+    #     only shared items     iid            False          same
+
     @property
     def distribution(self) -> Distribution:
         """Whether the sites' data is of one kind (IID), as far as the settings say."""
@@ -340,7 +347,8 @@ class RunSettings:
         """How long a learner may take to send each fragment of version 0: long enough for the
         largest fragment in fp32 at 1 MB/s, and at least `initialise_s`.
         """
-        return max(self.initialise_s, 4e-6 * max(self.fragment_sizes, default=0))
+        s_per_element = 4e-6  # 4 bytes at 1 MB/s
+        return max(self.initialise_s, s_per_element * max(self.fragment_sizes, default=0))
 
     def over_fragments(self, counts: list[int]) -> int:
         """The mean of one count per fragment, weighted by the fragments' sizes and rounded down."""
@@ -382,32 +390,8 @@ class JobSettings:
             _check_integer(name, getattr(self, name), least=0)
 
 
-def refuse_unknown(kind: Any, table: Mapping[str, Any], where: str = "") -> None:
-    """Raise for a key that users can't set, in this table or in one inside it."""
-    hints, known = get_type_hints(kind), names_for_users(kind)
-    for key, value in table.items():
-        if key not in known:
-            text = unknown_key(key, known)
-            raise SettingsError(f"[{where}] {text}" if where else text)
-        # An inner table has a dataclass as its type, perhaps in a union or a list.
-        inner_kinds = [hint for hint in (hints[key], *get_args(hints[key])) if is_dataclass(hint)]
-        if not inner_kinds:
-            continue
-        items = value if isinstance(value, list) else [value]
-        for item in items:
-            if isinstance(item, Mapping):
-                refuse_unknown(inner_kinds[0], item, f"{where}.{key}" if where else key)
-
-
-def unknown_key(key: str, known: tuple[str, ...], what: str = "setting") -> str:
-    """The message for an unknown key, with the nearest known one."""
-    folded = {name.lower(): name for name in known}
-    near = difflib.get_close_matches(key.lower(), list(folded), n=1, cutoff=0.5)
-    hint = f"did you mean '{folded[near[0]]}'?" if near else f"valid keys: {', '.join(known)}"
-    return f"unknown {what} '{key}': {hint}"
-
-
 def _check_protocol(settings: ProtocolSettings) -> None:
+    """Check the values, and that they fit together: P <= H, tau < first_H <= H, and K <= M."""
     for name in ("M", "P", "H", "growing_rounds"):
         _check_integer(name, getattr(settings, name), least=1)
     M, P, H = settings.M, settings.P, settings.H
@@ -418,7 +402,7 @@ def _check_protocol(settings: ProtocolSettings) -> None:
             f"or H to at least {P}"
         )
     if first_H != "H":
-        _check_integer("first_H", first_H, least=1, word="H")
+        _check_integer("first_H", first_H, least=1, keyword="H")
         if first_H > H:
             text = f"first_H = {first_H} is above H = {H}: set it to at most {H}"
             raise SettingsError(text)
@@ -428,13 +412,13 @@ def _check_protocol(settings: ProtocolSettings) -> None:
                 f"at least {_fewest_first_steps(P)}, or P to at most {3 * first_H // 2}"
             )
     if tau != "auto":
-        _check_integer("tau", tau, least=1, word="auto")
+        _check_integer("tau", tau, least=1, keyword="auto")
         for name, steps in (("H", H), ("first_H", settings.interval_steps(0))):
-            if tau >= steps > 1:
+            if steps > 1 and tau >= steps:  # no tau is below an interval of 1
                 fix = f"set {name} to at least {tau + 1}"
                 raise SettingsError(f"tau = {tau} is not below {name} = {steps}: {fix}")
     if K != "all":
-        _check_integer("K", K, least=1, word="all")
+        _check_integer("K", K, least=1, keyword="all")
         if K > M:
             raise SettingsError(
                 f"K = {K} exceeds the expected number of sites, M = {M}: set K "
@@ -449,10 +433,13 @@ def _check_protocol(settings: ProtocolSettings) -> None:
         raise SettingsError(f"{text}: choose one of 'wait', 'degrade'")
 
 
-def _check_integer(name: str, value: object, least: int, word: str = "") -> None:
-    """Raise unless the value is an integer of at least `least`. The message also offers `word`."""
+def _check_integer(name: str, value: object, least: int, keyword: str = "") -> None:
+    """Raise unless the value is an integer of at least `least`.
+
+    `keyword` is a string that the setting also accepts, such as "auto". It is only for the message.
+    """
     if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        other = f" or '{word}'" if word else ""
+        other = f" or '{keyword}'" if keyword else ""
         raise SettingsError(f"{name} = {value!r} must be a whole number, {least} or higher{other}")
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from atoll.core.learner.state import LEAVING, OVER, LearnerState
-from atoll.core.method.state import Fragment
+from atoll.core.method.fragment import Fragment
 from atoll.core.states import BUSY, LIVE
 from atoll.core.syncer.state import SyncerState
 from atoll.core.workload.leases import LeaseBook

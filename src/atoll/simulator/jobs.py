@@ -18,7 +18,7 @@ from atoll.core.effects import Effect, Merge
 from atoll.core.events import StopAsked, UploadArrived
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import OVER
-from atoll.core.method.sync_interval import SyncInterval
+from atoll.core.method.links import SyncInterval
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL
 from atoll.core.states import INITIAL, TRAINING

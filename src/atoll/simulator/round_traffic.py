@@ -14,7 +14,7 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-from atoll.core.method.sync_interval import SyncInterval
+from atoll.core.method.links import SyncInterval
 from atoll.simulator.prediction_input import PredictedSite, Setup
 from atoll.tensors.settings import Codec, codec_of
 from atoll.tensors.sizes import encoded_bytes

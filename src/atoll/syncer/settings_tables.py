@@ -8,7 +8,8 @@ from typing import Any, TypeVar, get_args, get_type_hints
 
 import msgspec
 
-from atoll.core.settings import SettingsError, refuse_unknown
+from atoll.core.setting_keys import refuse_unknown
+from atoll.core.settings import SettingsError
 
 AUTO = "auto"
 """As a value in [merge] or [outer], this lets Atoll choose."""

@@ -9,8 +9,8 @@ import pytest
 
 from atoll.core.ids import LastMerged, PseudoGradient, PseudoGradientId
 from atoll.core.method.admission import refusal
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import Member, new_member
-from atoll.core.method.state import Fragment
 from atoll.core.settings import ProtocolSettings
 
 SETTINGS = ProtocolSettings(M=2, P=1, H=8)

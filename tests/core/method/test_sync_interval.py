@@ -10,14 +10,8 @@ from hypothesis import strategies as st
 
 from atoll.core.ids import USUAL
 from atoll.core.meter import Meter
-from atoll.core.method.sync_interval import (
-    HEADROOM,
-    LONGEST_INTERVAL,
-    SiteLink,
-    SyncInterval,
-    Timing,
-    interval_for,
-)
+from atoll.core.method.links import HEADROOM, SiteLink, SyncInterval, Timing
+from atoll.core.method.sync_interval import LONGEST_INTERVAL, interval_for
 
 TIMING = Timing(step_s=2.0, shortest_steps=24, run_steps=2000)
 

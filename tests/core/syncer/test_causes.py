@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from atoll.core.ids import LastMerged
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import new_member
-from atoll.core.method.state import Fragment, Rival
+from atoll.core.method.state import Rival
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LIVE

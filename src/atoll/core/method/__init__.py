@@ -7,6 +7,7 @@ through one round, and is the best place to start.
 
     Rounds
       rounds.py         opens and closes rounds
+      fragment.py       the state of one fragment
       schedule.py       which fragment is due, by step counts
       quorum.py         which learners a round waits for
       intake.py         keeps or drops the uploaded pseudo-gradients
@@ -18,6 +19,9 @@ through one round, and is the best place to start.
     Timing
       timing.py         the deadlines of a round, and the gap between two calls
       sync_interval.py  how many steps the network links need for a round
+      links.py          its inputs and its result
+      interval_score.py which links are worth waiting for
+      codings.py        which transfers use int2
       intervals.py      feeds the measured link speeds to sync_interval.py
       interval_texts.py explains the sync interval to people
     Learners
@@ -36,6 +40,7 @@ through one round, and is the best place to start.
       ending.py         which fragments and sites those last rounds wait for
       state.py          the state that all of these modules share
       journal.py        writes decisions to the log, and reads them back
+      records.py        applies those decisions to the state
 
 This package knows nothing about datasets, epochs or learning rates. It asks `core/workload/` about
 those, through `interface.py`.

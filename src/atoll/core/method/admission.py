@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from atoll.core.bounded import BEYOND_COUNT
 from atoll.core.ids import PseudoGradient
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings
 

@@ -23,8 +23,9 @@ work, and reports how much is missing.
 from __future__ import annotations
 
 from atoll.core.method import intervals, unmerged
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LEFT

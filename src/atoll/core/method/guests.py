@@ -35,8 +35,9 @@ from dataclasses import replace
 
 from atoll.core.effects import MergeTerm
 from atoll.core.ids import PseudoGradient
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.method.weights import term_of
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import LIVE

@@ -30,7 +30,7 @@ from typing import NamedTuple, Protocol
 from atoll.core import events as ev
 from atoll.core.effects import Credit, Merge, MergeTerm
 from atoll.core.messages import LearnerReport, RunProgress
-from atoll.core.method.sync_interval import SyncInterval
+from atoll.core.method.links import SyncInterval
 from atoll.core.method.weights import UsualStep
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings

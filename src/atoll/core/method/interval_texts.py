@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.ids import USUAL
-from atoll.core.method.sync_interval import Speeds, SyncInterval
+from atoll.core.method.links import Speeds, SyncInterval
 from atoll.core.troubles import TOO_SLOW, sentence
 from atoll.core.wording import shown_speed
 

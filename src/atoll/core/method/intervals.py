@@ -32,15 +32,10 @@ from atoll.core.method.admission import refusal
 from atoll.core.method.interface import Workload
 from atoll.core.method.interval_texts import explanation, link_warnings
 from atoll.core.method.journal import Journal
+from atoll.core.method.links import HEADROOM, SiteLink, SyncInterval, Timing
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
-from atoll.core.method.sync_interval import (
-    HEADROOM,
-    SiteLink,
-    SyncInterval,
-    Timing,
-    interval_for,
-)
+from atoll.core.method.sync_interval import interval_for
 from atoll.core.method.timing import AWAITED_S, quorum_step_s
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING

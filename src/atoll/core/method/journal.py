@@ -22,6 +22,7 @@ import math
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.method.interface import Workload
+from atoll.core.method.records import apply_record
 from atoll.core.method.state import MethodState, Record
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
@@ -52,7 +53,7 @@ class Journal(fx.Outbox):
     def apply(self, kind: str, fields: dict[str, str]) -> None:
         """Apply a record to the workload, and then to the method's state."""
         self._workload.apply(kind, fields)
-        self._state.apply(kind, fields, self._settings)
+        apply_record(self._state, kind, fields, self._settings)
 
     def recovered(self, event: ev.RecordRecovered) -> None:
         """Apply a record that was read back from the log, unless the snapshot already has it."""

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from atoll.core.events import NEVER
 from atoll.core.method import ending
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.rounds import Rounds
-from atoll.core.method.state import Fragment
 from atoll.core.reasons import Reason
 
 

@@ -20,9 +20,10 @@ from atoll.core.bounded import capped_sum
 from atoll.core.effects import Credit, Merge
 from atoll.core.ids import PseudoGradient
 from atoll.core.method import guests, timing
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.interface import Weighed, Workload
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.method.weights import weight_of, with_room_left
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings

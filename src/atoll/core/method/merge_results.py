@@ -20,8 +20,8 @@ from atoll.core.arithmetic import smooth
 from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
 from atoll.core.method import versions
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.rounds import Rounds
-from atoll.core.method.state import Fragment
 from atoll.core.reasons import Reason
 
 MERGES_REMEMBERED = 3

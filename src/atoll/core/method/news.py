@@ -33,10 +33,11 @@ from __future__ import annotations
 from atoll.core import messages as msg
 from atoll.core.method import ending, guests
 from atoll.core.method.admission import refusal
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.interface import Workload
 from atoll.core.method.interval_texts import link_warnings
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 

@@ -28,13 +28,14 @@ from atoll.core.arithmetic import smooth
 from atoll.core.events import NEVER
 from atoll.core.ids import PseudoGradient
 from atoll.core.method import ending, timing, unmerged
+from atoll.core.method.fragment import RECENT_VERSIONS, Fragment
 from atoll.core.method.intake import Intake
 from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
 from atoll.core.method.merge_order import merge_order
 from atoll.core.method.quorum import ABANDONED, THIN, Round
 from atoll.core.method.roster import Member
-from atoll.core.method.state import RECENT_VERSIONS, Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.method.weights import usual_step
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings

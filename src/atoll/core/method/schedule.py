@@ -78,7 +78,9 @@ class Schedule:
     num_counted: int = 0
     """How many learners count (`Track.counts`)."""
     num_calls: int = 0
+    """How many calls there have been, of all fragments together."""
     tracks: dict[str, Track] = field(default_factory=dict)
+    """Each learner's track, by its name."""
 
     @staticmethod
     def of(settings: ProtocolSettings) -> Schedule:
@@ -88,10 +90,11 @@ class Schedule:
         order = [
             settings.first_offset_steps(fragment) - 2 * settings.H for fragment in range(settings.P)
         ]
+        first_interval_steps = settings.interval_steps(version=0)
         return Schedule(
             num_due=[0] * settings.P,
             call_order=order,
-            sync_intervals=[settings.interval_steps(0)] * settings.P,
+            sync_intervals=[first_interval_steps] * settings.P,
         )
 
     def add(self, name: str, step: int, settings: ProtocolSettings) -> None:
@@ -124,13 +127,13 @@ class Schedule:
             self.num_counted += 1 if counts else -1
             self._add_to_totals(track, 1 if counts else -1)
 
-    def _add_to_totals(self, track: Track, by: int) -> None:
-        """Add a track to `num_due` and `num_apart` (`by` = 1), or take it out (`by` = -1)."""
+    def _add_to_totals(self, track: Track, sign: int) -> None:
+        """Add a track to `num_due` and `num_apart` (`sign` = 1), or take it out (`sign` = -1)."""
         for index, threshold in enumerate(track.thresholds):
             if track.step >= threshold:
-                self.num_due[index] += by
+                self.num_due[index] += sign
         if track.step >= track.apart_at:
-            self.num_apart += by
+            self.num_apart += sign
 
     def report(self, name: str, step: int) -> bool:
         """Record that a learner is at `step`. Returns whether a fragment may have become due."""
@@ -170,20 +173,24 @@ class Schedule:
         self.note_call_order(index, sync_interval)
         gap_steps = self._steps_to_next_call(sync_interval)
         self.num_due[index] = 0
-        self.num_apart = 0 if gap_steps else self.num_counted  # without a gap, all are there
+        self.num_apart = 0 if gap_steps else self.num_counted  # no gap: all are at `apart_at`
         for track in self.tracks.values():
             track.thresholds[index] = track.step + sync_interval
-            is_step_current = track.counts and not track.returning  # else see `Track.missed`
+            # If its step may be outdated, `report` sets the threshold again from a fresh one.
+            is_step_current = track.counts and not track.returning
             track.missed[index] = 0 if is_step_current else sync_interval
             track.apart_at = track.step + gap_steps
 
     def _steps_to_next_call(self, interval: int) -> int:
-        """The gap in steps after this call. It may be 0 if H is less than P."""
-        count = len(self.sync_intervals)
-        if interval >= count:
-            return interval // count
-        # Call number n belongs at step n * interval / count, rounded down.
-        return (self.num_calls + 1) * interval // count - self.num_calls * interval // count
+        """The gap in steps after this call. With 8 fragments, an interval of 24 gives gaps of 3,
+        and an interval of 6 gives gaps of 0, 1, 1, 1, 0, 1, 1, 1.
+        """
+        num_fragments = len(self.sync_intervals)
+        if interval >= num_fragments:
+            return interval // num_fragments
+        this_call_step = self.num_calls * interval // num_fragments
+        next_call_step = (self.num_calls + 1) * interval // num_fragments
+        return next_call_step - this_call_step
 
     def note_call_order(self, index: int, sync_interval: int) -> None:
         """Make this the most recently called fragment, without touching the learners' tracks.
@@ -196,7 +203,8 @@ class Schedule:
 
     def restarted(self) -> None:
         """The syncer restarted. Only the order of the last calls is known, so spread the next ones
-        over H steps in that order.
+        over H steps in that order. With P = 4 and H = 8, they are due 2, 4, 6 and 8 steps after a
+        learner's next report.
         """
         called = [index for index, number in enumerate(self.call_order) if number > 0]
         called.sort(key=lambda index: self.call_order[index])

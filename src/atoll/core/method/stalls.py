@@ -59,7 +59,8 @@ def note_report(
     clocks.reported_s = state.now_s
 
     # A loop that skips every step still runs forward passes, so those are no sign of life.
-    skips_every_step = report.received.skipped >= MOST_SKIPPED
+    num_skipped_in_a_row = report.received.skipped
+    skips_every_step = num_skipped_in_a_row >= MOST_SKIPPED
     shows_life = report.signs_of_life != clocks.signs_of_life and not skips_every_step
     clocks.signs_of_life = report.signs_of_life
     if shows_life:
@@ -74,15 +75,21 @@ def note_report(
         return
     clocks.busy_s = clocks.paused_s = 0.0
 
-    is_waiting_for_model = not member.step and (report.backlog or state.phase == INITIAL)
+    has_versions_to_download = bool(report.backlog)
+    is_waiting_for_model = not member.step and (has_versions_to_download or state.phase == INITIAL)
     if member.has_stopped or is_waiting_for_model:
         return  # it isn't supposed to be training
     if not is_active:
         clocks.idle_s += elapsed_s
     # Work is only sent between two steps, so the time of one very long step doesn't count.
-    is_stepping = has_stepped or report.step_age_s <= settings.busy_after_steps * member.step_s
+    is_stepping = has_stepped or report.step_age_s <= _longest_usual_step_s(settings, member)
     if member.step and is_stepping and not _are_merges_delayed(state, settings, workload):
         clocks.unmerged_s += elapsed_s
+
+
+def _longest_usual_step_s(settings: ProtocolSettings, member: Member) -> float:
+    """How long a step of this site may take before it counts as busy: by default, 3 step times."""
+    return settings.busy_after_steps * member.step_s
 
 
 def _are_merges_delayed(state: MethodState, settings: ProtocolSettings, workload: Workload) -> bool:
@@ -131,7 +138,7 @@ def _why_not_stepping(
         text = f"{name} has skipped its last {skipped:,} steps, as after an overflow in fp16"
         return Reason(STALLED, f"{text}. Use bf16, or a lower learning rate")
     if member.step_s:
-        limit_s = run.patience_s + settings.busy_after_steps * member.step_s
+        limit_s = run.patience_s + _longest_usual_step_s(settings, member)
         setting = "patience_s"
     else:  # it is still in its first steps, which may compile the model
         limit_s, setting = long_limit_s, "max_held_s"
@@ -156,8 +163,11 @@ def _why_not_merged(
     site with `HALF_LIMIT`, which skips that question and so ends the recursion.
     """
     unmerged_s = state.clocks[member.name].unmerged_s
-    allowed_per_step_s = MISSED_CALLS * max(member.step_s, quorum_step_s(state, settings))
-    limit_s = run.patience_s + settings.H * allowed_per_step_s + run.fragment_s
+    step_s = max(member.step_s, quorum_step_s(state, settings))  # its own, or the run's pace
+    allowed_per_step_s = MISSED_CALLS * step_s
+    upload_s = run.fragment_s
+    # By default, with steps of 1 s: 1800 s, plus 4 rounds of 24 steps, plus 120 s.
+    limit_s = run.patience_s + settings.H * allowed_per_step_s + upload_s
     if _has_recent_merge(state, limit_s):
         # Rounds that were lengthened for slow links do produce merges, so allow for them.
         limit_s += state.needed_steps * allowed_per_step_s

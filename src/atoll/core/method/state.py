@@ -1,161 +1,46 @@
-"""The state of the syncer's rounds, learners and phase, and how log records change it.
+"""The state of the syncer's rounds, learners and phase, and the questions that it can answer.
 
 All modules in `core/method/` share one `MethodState`. It consists of plain values, so that it can
 be saved in a snapshot and restored. Snapshots store fields by name, so renaming a field breaks
-existing runs. Times that end in `_s` are on the syncer's clock, and `NEVER` is infinity.
-
-A *record* is a decision in the run's log (`journal.py`). Records change the state only in
-`MethodState.apply`, which runs both live and after a restart. The method writes three kinds:
-
-    incarnation   a learner has joined. That begins a *life*, whose number is its incarnation
-    departed      a life has ended
-    phase         the run has entered a new phase
-
-`workload/records.py` handles the other kinds, and `versions.py` applies the entries of merges.
+existing runs. Points in time are on the syncer's clock. `NEVER` is infinity, so `-NEVER` means that
+something hasn't happened yet. A *record* is a decision in the run's log (`records.py`).
 
 The model is merged one *fragment* at a time. In a *round*, the syncer *calls* a fragment, asking
 the learners for their pseudo-gradients of it. A *member* is a learner that has joined, and a
-*guest* is one that isn't trusted.
+*guest* is one that isn't trusted. A *life* lasts from when a learner joins until it leaves, and its
+*incarnation* is its number.
+
+There are several lists of trusted sites:
+
+    `joining`        admitted, but the record isn't on disk yet
+    `trusted`        live, busy or away, and trusted when they joined
+    `trusted_live`   live, and trusted now
+    `pausing`        busy with an announced pause, and trusted now
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import cast
 
 from atoll.core.bounded import REMEMBERED, capped_sum, remember
-from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
-from atoll.core.ids import LastMerged, PseudoGradient, PseudoGradientId, digest_of_weights
-from atoll.core.method.quorum import Round
-from atoll.core.method.roster import Member, Roster, new_member
+from atoll.core.method.fragment import Fragment
+from atoll.core.method.links import SyncInterval
+from atoll.core.method.roster import Member, Roster
 from atoll.core.method.schedule import Schedule
-from atoll.core.method.sync_interval import SyncInterval
 from atoll.core.method.weights import UsualStep, are_steps_credible, credible_tokens
-from atoll.core.reasons import SUSPENDED, Reason
+from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
-from atoll.core.states import AWAY, BUSY, FINISHING, INITIAL, LEFT, TRAINING, Cause, Outcome, Stop
+from atoll.core.states import AWAY, BUSY, INITIAL, Outcome, Stop
 
 LOST = "lost"
 """The code for a life that ended without the learner leaving on purpose. Its work is dropped."""
 LOST_LINK = "its connection was lost"
 """The reason shown for a missing site that vanished without announcing that it was leaving."""
 
-RECENT_VERSIONS = 3
-"""A learner whose last merge is more than this many versions ago isn't expected to send work."""
-
 RIVALRY_S = 60.0
 """How long the status keeps warning about a `Rival` after its last refusal."""
-
-
-@dataclass(slots=True)
-class Fragment:
-    """One fragment of the model: its version, its round or merge, and waiting pseudo-gradients."""
-
-    number: int
-    version: int = -1
-    """The newest version on disk; -1 until the initial weights (version 0) are saved."""
-    digest: str = ""
-    published_s: float = 0.0
-    changed: int = 1
-    """The number of the first `News` message that includes the current state (see `news.py`)."""
-    merged_tokens: int = 0
-    """The tokens in all merges of this fragment."""
-    spent: int = 0
-    """How much of the run's length is merged into this fragment."""
-    marks: dict[str, LastMerged] = field(default_factory=dict)
-    """The last merged pseudo-gradient of each learner, by the learner's name."""
-    leads: dict[str, float] = field(default_factory=dict)
-    """How far each site's data is ahead of its share of the model (`workload/shares.py`)."""
-
-    round: Round | None = None
-    round_number: int = 0
-    """The number of the newest round."""
-    calls: list[tuple[int, float]] = field(default_factory=list)
-    """The number and the start time of each of the last few rounds, oldest first."""
-    needed_intervals: list[int] = field(default_factory=lambda: [0])
-    """For each recent call, the longest sync interval in steps that the links needed until the next
-    call. The last entry may still grow."""
-    fallback: dict[str, PseudoGradient] = field(default_factory=dict)
-    """Late pseudo-gradients that wait for the next round, by learner."""
-    refused: str = ""
-    """The reason for the latest refusal of a pseudo-gradient. Each merge clears it."""
-
-    merge: Merge | None = None
-    """The merge that has been ordered, until it is on disk."""
-    closed_s: float = 0.0
-    """When the last round closed, and its merge was first ordered."""
-    retry_at_s: float = NEVER
-    """When to order a failed merge again. `retry_pause_s` is the current backoff."""
-    retry_pause_s: float = 0.0
-
-    in_last_round: bool = False
-    """Whether the run is ending, and the learners were asked for their last work (`ending.py`)."""
-    final: bool = False
-    """Whether the fragment has had its last merge."""
-
-    def called_s(self, number: int) -> float:
-        """When round `number` was called, or infinity if it never was. For a round too old to be in
-        `calls`, returns the time of the oldest call there.
-        """
-        if number <= 0:
-            return NEVER
-        return next((at_s for called, at_s in self.calls if called >= number), NEVER)
-
-    @property
-    def last_call_s(self) -> float:
-        """When the fragment's newest round began."""
-        return self.calls[-1][1]
-
-    @property
-    def needed_steps(self) -> int:
-        """The most steps that the links have needed for one of its recent rounds."""
-        return max(self.needed_intervals)
-
-    @property
-    def at_rest(self) -> bool:
-        """Whether the fragment has neither an open round nor a merge under way."""
-        return self.round is None and self.merge is None
-
-    def discard_volatile(self) -> None:
-        """Discard what a crash loses: the open round, the merge and waiting pseudo-gradients."""
-        self.round = self.merge = None
-        self.retry_at_s, self.retry_pause_s = NEVER, 0.0
-        self.fallback = {}
-        self.in_last_round = self.final
-
-    def has(self, id: PseudoGradientId) -> bool:
-        """Whether this pseudo-gradient is waiting here or is being merged."""
-        return any(kept.id == id for kept in self.pseudo_gradients_of(id.learner))
-
-    def has_merged(self, id: PseudoGradientId) -> bool:
-        """Whether the work of this pseudo-gradient is merged, perhaps as part of a newer one."""
-        last_merged = self.marks.get(id.learner)
-        return bool(
-            last_merged
-            and last_merged.incarnation == id.incarnation
-            and last_merged.number >= id.number
-        )
-
-    def has_recent_work_of(self, name: str) -> bool:
-        """Whether one of the last few versions contains work of this learner.
-
-        This is true for every learner while the fragment has only had a few versions.
-        """
-        last_merged = self.marks.get(name)
-        return self.version - (last_merged.version if last_merged else 0) <= RECENT_VERSIONS
-
-    def pseudo_gradients_of(self, name: str) -> list[PseudoGradient]:
-        """The pseudo-gradients of this learner that may still be merged."""
-        waiting = []
-        if name in self.fallback:
-            waiting.append(self.fallback[name])
-        if self.round is not None and name in self.round.arrived:
-            waiting.append(self.round.arrived[name])
-        if self.merge is not None:
-            waiting += [term.pseudo_gradient for term in self.merge.terms if term.learner == name]
-        return waiting
 
 
 @dataclass(slots=True)
@@ -168,11 +53,13 @@ class Tally:
     abandoned: int = 0
     """Rounds that ended without a merge, or whose merge failed for good."""
     learners_merged: int = 0
-    """Summed over all merges, as is `learners_live`. Their ratio is the participation."""
+    """The learners that took part, summed over all merges."""
     learners_live: int = 0
+    """The learners that were live, summed likewise. The ratio of the two is the participation."""
     grace_s: float = 0.0
-    """How long rounds were allowed to wait for slow learners; `waited_s` is how long they did."""
+    """How long rounds were allowed to wait for slow learners."""
     waited_s: float = 0.0
+    """How long they did wait."""
     dropped: dict[str, int] = field(default_factory=dict)
     """How many pseudo-gradients were dropped, by reason code."""
 
@@ -199,8 +86,9 @@ class Clocks:
     """A site's timers for detecting that it has stalled (`stalls.py`)."""
 
     signs_of_life: int = 0
-    """The site's activity counter in its last report, which came at `reported_s`."""
+    """The site's activity counter in its last report."""
     reported_s: float = 0.0
+    """When that report came."""
     paused_s: float = 0.0
     """How long it has been in an announced pause without a sign of life."""
     busy_s: float = 0.0
@@ -220,13 +108,14 @@ class MethodState:
     fragments: list[Fragment]
     schedule: Schedule
     number: int = 1
-    """The number of the next `News` message (`news.py`)."""
+    """The number of the next `News`, the message that updates the learners (`news.py`)."""
     now_s: float = 0.0
 
     # The run's phase.
     phase: str = INITIAL
-    """The run's current phase (`phases.py`). `why` says why that phase began."""
+    """The run's current phase (`phases.py`)."""
     why: str = ""
+    """Why that phase began."""
     budget: int = 0
     """The run's length when the phase began. It shows whether the length was raised since."""
     proposed: str = ""
@@ -290,10 +179,11 @@ class MethodState:
 
     # The run's progress.
     trained: int = 0
-    """Tokens trained, as reported by learners. `merged` counts those in the shared model."""
+    """Tokens trained, as reported by learners."""
     merged: int = 0
+    """The tokens in the shared model."""
     spent: int = 0
-    """How much of the run's length is merged: the sum of the workload's credits."""
+    """How much of the run's length is merged, in the length's unit, which is usually samples."""
 
     # The timing of rounds.
     usual_step: UsualStep = field(default_factory=UsualStep)
@@ -344,9 +234,9 @@ class MethodState:
         """
         if tokens > member.tokens:
             steps = max(1, step - member.step)
-            more = credible_tokens(tokens - member.tokens, steps, self.usual_step.tokens)
+            new_tokens = credible_tokens(tokens - member.tokens, steps, self.usual_step.tokens)
             if are_steps_credible(step, self.now_s - member.began_s, self.usual_step.took_s):
-                self.trained = capped_sum(self.trained, more)
+                self.trained = capped_sum(self.trained, new_tokens)
             member.tokens = tokens
 
     def invited(self, event: Invited) -> None:
@@ -360,7 +250,7 @@ class MethodState:
 
     def joined_as_trusted(self, name: str) -> bool:
         """Whether this site was trusted when it last joined. Its invite may have changed since."""
-        return name in self.clocks
+        return name in self.clocks  # only trusted sites get stall timers
 
     def trusted(self) -> list[Member]:
         """The members that joined as trusted sites and haven't left, sorted by name."""
@@ -384,7 +274,8 @@ class MethodState:
 
         Learners that are busy count too, as do those that have left but have work waiting.
         """
-        if settings.on_quorum_loss == "degrade" or self.schedule.num_counted >= settings.quorum:
+        num_trusted_live = self.schedule.num_counted
+        if settings.on_quorum_loss == "degrade" or num_trusted_live >= settings.quorum:
             return True
         here = [name for name, member in self.roster.members.items() if member.state != AWAY]
         return len([name for name in here if name not in self.guests]) >= settings.quorum
@@ -424,15 +315,15 @@ class MethodState:
 
     def was_replaced(self, name: str, process: str) -> bool:
         """Whether a newer process has taken over this process's name."""
-        return _key(name, process) in self.replaced
+        return process_key(name, process) in self.replaced
 
     def bar(self, member: Member, reason: Reason) -> None:
         """Don't let this member's process join again."""
-        remember(self.stopped, _key(member.name, member.process), reason)
+        remember(self.stopped, process_key(member.name, member.process), reason)
 
     def why_stopped(self, name: str, process: str) -> Reason | None:
         """Why this process was barred from joining again; None if it wasn't."""
-        return self.stopped.get(_key(name, process))
+        return self.stopped.get(process_key(name, process))
 
     def forget(self, member: Member) -> None:
         """Remove a member whose life is over, and whose work is all merged or dropped."""
@@ -447,89 +338,7 @@ class MethodState:
         for member in list(self.roster.members.values()):
             self.forget(member)
 
-    # ------------------------------------------------------------ records
 
-    def apply(self, kind: str, fields: dict[str, str], settings: ProtocolSettings) -> None:
-        """Apply a record to the state."""
-        match kind:
-            case "incarnation":
-                self._begin_life(fields, settings)
-            case "departed":
-                self._end_life(fields)
-            case "phase":
-                self._set_phase(fields)
-            case "listed":  # `atoll up` has started the sites again
-                self.stopped_why = self.stopped_problem = ""
-
-    def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
-        """Add a member for a learner that has joined, in place of any older life under its name."""
-        name, process = fields["learner"], fields["process"]
-        incarnation = int(fields["incarnation"])
-        self.incarnation = max(self.incarnation, incarnation)
-        if self.asking.get(name) == process:
-            del self.asking[name]
-        old = self.roster.members.get(name)
-        if old is not None and old.incarnation > incarnation:  # a newer life has begun already
-            remember(self.replaced, _key(name, process), incarnation)
-            return
-        self.from_newer_copy.pop(name, None)
-        self.stopped_why = self.stopped_problem = ""
-        member = new_member(name, process, incarnation, settings.P)
-        member.began_s = self.now_s
-        if old is not None:
-            self.forget(old)
-            member.came_s = old.came_s
-        previous_process = self.processes.get(name)
-        if previous_process is None:  # the run has never seen this site
-            member.came_s = self.new_site_s = self.now_s
-        elif previous_process != process:  # the site was restarted: its old process can't rejoin
-            remember(self.replaced, _key(name, previous_process), incarnation)
-        remember(self.processes, name, process)
-        # Only trusted sites have stall timers. They keep running if the same process rejoins, and
-        # are removed if a guest takes over a trusted site's old name.
-        old_clocks = self.clocks.pop(name, Clocks())
-        if "guest" not in fields:
-            remember(self.clocks, name, old_clocks if previous_process == process else Clocks())
-        self.roster.members[name] = member
-        self.schedule.add(name, step=0, settings=settings)
-
-    def _end_life(self, fields: dict[str, str]) -> None:
-        """Remove a member. A member that left on purpose stays until its uploads are merged."""
-        member = self.roster.current(fields["learner"], int(fields["incarnation"]))
-        if member is None:
-            return
-        self.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
-        if fields["code"] == LEFT:
-            member.state = LEFT
-            member.connected = False
-            self.schedule.remove(member.name)
-        else:
-            self.forget(member)
-
-    def _set_phase(self, fields: dict[str, str]) -> None:
-        """Enter a new phase. If the run goes back to training, undo the state of its ending."""
-        is_reopened = self.phase != INITIAL and fields["phase"] in (INITIAL, TRAINING)
-        if self.phase == INITIAL and fields["phase"] != SUSPENDED:
-            self.new_site_s = self.now_s  # the wait for more sites counts from here
-            # Nothing is merged before this record, so the digests are those of version 0.
-            digest = digest_of_weights(fragment.digest for fragment in self.fragments)
-            self.initial_digest = digest if fields["phase"] == TRAINING else ""
-        self.phase, self.why = fields["phase"], fields["why"]
-        self.budget = int(fields["budget"])
-        self.outcome = cast(Outcome | None, fields.get("outcome"))
-        if "cause" in fields:
-            self.stop = Stop(cast(Cause, fields["cause"]), self.why)
-        if self.phase == FINISHING:
-            self.finishing_s = self.now_s
-        if self.proposed == self.phase:
-            self.proposed = ""
-        if is_reopened:
-            self.stop = None
-            self.is_resumed = False
-            for fragment in self.fragments:
-                fragment.in_last_round = fragment.final = False
-
-
-def _key(name: str, process: str) -> str:
+def process_key(name: str, process: str) -> str:
     """The key of a process in `MethodState.replaced` and `MethodState.stopped`."""
     return f"{name}\n{process}"

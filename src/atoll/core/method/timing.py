@@ -32,9 +32,10 @@ from __future__ import annotations
 import math
 
 from atoll.core.arithmetic import median
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.quorum import Round
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.settings import ProtocolSettings
 
 AWAITED_S = 600.0

@@ -12,8 +12,9 @@ step 46 in fragment 1. Then `amounts` returns 11 and 5 steps.
 from __future__ import annotations
 
 from atoll.core.method import intervals
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.method.weights import are_steps_credible, credible_tokens
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LEFT

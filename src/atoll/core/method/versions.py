@@ -16,8 +16,9 @@ from atoll.core import effects as fx
 from atoll.core.bounded import capped_sum
 from atoll.core.ids import LastMerged, PseudoGradient
 from atoll.core.method import guests
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.interface import Workload
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.settings import RunSettings
 from atoll.core.troubles import OUTLIER, sentence
 

@@ -3,6 +3,7 @@
     core.py     `SyncerCore`, which dispatches events. It walks through one round: start there
     state.py    the core's whole state, as stored in a snapshot
     status.py   the run's progress and what it is waiting for, for display
+    waiting.py  why nothing is merged at the moment, for that status
     causes.py   why a run is degraded, for display
 
 The rules themselves are in `core/method/` (rounds and merges) and `core/workload/` (the user's

@@ -66,7 +66,12 @@ NEWS = Reason("news", "what it has not heard yet")
 
 
 class SyncerCore:
-    """Makes the syncer's decisions. `handle` receives every event, in order."""
+    """Makes the syncer's decisions. `handle` receives every event, in order.
+
+    Its parts share one state, and put their effects into `_journal`, which also writes the records.
+    `epoch` counts the starts of the syncer. A *life* lasts from when a learner joins until it
+    leaves, and its *incarnation* is its number.
+    """
 
     def __init__(
         self,
@@ -82,8 +87,8 @@ class SyncerCore:
         self.run = run
         self.state = state or new_state(settings, run, epoch)
         self._workload: Workload = JobWorkload(self.state.workload, settings, run)
-        self._out = Journal(settings, self.state, self._workload)
-        self._rounds = Rounds(settings, run, self.state, self._workload, self._out)
+        self._journal = Journal(settings, self.state, self._workload)
+        self._rounds = Rounds(settings, run, self.state, self._workload, self._journal)
         self._merge_results = MergeResults(self._rounds)
         self._phases = Phases(self._rounds)
         self._members = Members(self._rounds, self._phases)
@@ -96,24 +101,25 @@ class SyncerCore:
         """Process one event and return the effects to carry out."""
         assert math.isfinite(now_s), "the driver's clock must be finite"
         self.state.now_s = max(self.state.now_s, now_s)
-        self._out.begin()
+        self._journal.begin()  # forget the effects of the previous event
         self._dispatch(event)
         # While the log is being replayed, no learner is connected and the state is out of date.
         is_replaying = isinstance(event, ev.RecordRecovered | ev.MergeRecovered)
-        if not self._out.refused and not is_replaying:
+        if not self._journal.refused and not is_replaying:
             self._phases.advance()
             self._send_news()
-        return self._out.effects
+        return self._journal.effects
 
     def next_deadline_s(self) -> float:
         """When to send a `Tick`; infinity means never."""
         state = self.state
+        # `life_ends` is a heap of tuples that start with the time to give up on an absent learner.
         life_end_s = state.life_ends[0][0] if state.life_ends else NEVER
         return min(
             state.roster.next_deadline_s(),
             life_end_s,
             self._rounds.next_deadline_s(),
-            state.initialise_at_s,
+            state.initialise_at_s,  # when to give up on the sender of the initial weights
             self._workload.next_deadline_s(),
         )
 
@@ -181,20 +187,23 @@ class SyncerCore:
             case ev.Tick():
                 self._tick()
             case ev.RecordRecovered():
-                self._out.recovered(event)
+                self._journal.recovered(event)
             case ev.MergeRecovered():
                 self._merge_results.recovered(event)
             case _:
                 assert_never(event)
 
     def _send_news(self) -> None:
-        """Send a `News` message to each connected learner that the current event concerns."""
+        """Send a `News` message to each connected learner that the current event concerns.
+
+        All messages for one event have the same sequence number, `state.number`.
+        """
         state, has_sent = self.state, False
-        for name in sorted(self._out.to_notify):
+        for name in sorted(self._journal.to_notify):
             member = state.roster.present(name)
             if member is not None and member.connected:
                 news = news_for(state, self.settings, self._workload, member)
-                self._out.add(fx.Send(news, NEWS))
+                self._journal.add(fx.Send(news, NEWS))
                 member.told, member.told_s = state.number, state.now_s
                 has_sent = True
         if has_sent:
@@ -208,7 +217,7 @@ class SyncerCore:
         member = self.state.roster.members.get(pseudo_gradient.id.learner)
         if member is None or self.state.fragment(pseudo_gradient.fragment) is None:
             text = f"pseudo-gradient {pseudo_gradient.id} of fragment {pseudo_gradient.fragment}"
-            self._out.refuse(pseudo_gradient.id.learner, "foreign", text)
+            self._journal.refuse(pseudo_gradient.id.learner, "foreign", text)
             return
         if member.connected and member.incarnation == pseudo_gradient.id.incarnation:
             member.heard_s = self.state.now_s
@@ -216,7 +225,7 @@ class SyncerCore:
 
     def _release_settled(self) -> None:
         """Release the data and the departed learners whose work has just been merged or dropped."""
-        if not self._out.refused:
+        if not self._journal.refused:
             self._members.release_settled()
 
     def _persisted(self, event: ev.Persisted) -> None:
@@ -227,22 +236,22 @@ class SyncerCore:
         if record.kind == "incarnation":  # a learner joins, and may first have to replace another
             self._members.begin_life(record)
             return
-        self._out.apply(record.kind, record.fields)
+        self._journal.apply(record.kind, record.fields)
         if record.kind == "phase":
             self._phases.entered()
             if self.state.phase == SUSPENDED:
                 self._members.suspended()
-        elif record.kind == "retired":
-            self._out.note("retired", f"{record.fields['learner']} is retired")
-        elif record.kind == "lease":
-            self._out.notify([record.fields["learner"]])
+        elif record.kind == "retired":  # the user has removed a site
+            self._journal.note("retired", f"{record.fields['learner']} is retired")
+        elif record.kind == "lease":  # a learner was assigned data
+            self._journal.notify([record.fields["learner"]])
 
     def _restarted(self, event: ev.Restarted) -> None:
         """Resume the run, after the snapshot and the log have been read."""
         state = self.state
         assert event.epoch > state.epoch, "a takeover has a higher epoch"
         state.epoch = event.epoch
-        self._out.catch_up()
+        self._journal.catch_up()  # apply the records that were still pending in the snapshot
         self._members.restarted()
         self._rounds.restarted()
         self._phases.restarted()
@@ -250,16 +259,17 @@ class SyncerCore:
             self._members.suspended()
         num_members = len(state.roster.everybody())
         text = f"the syncer was restarted (epoch {state.epoch}); sites expected back: {num_members}"
-        self._out.note("restarted", text)
+        self._journal.note("restarted", text)
 
     def _tick(self) -> None:
         """Handle everything whose deadline has passed."""
         state = self.state
+        # These members have just become away (no message) or busy (no step).
         for member in state.roster.expire(state.now_s, self.settings):
             if member.state == AWAY:
                 self._members.went_away(member, f"silent for {self.settings.silence_s:g} s")
             else:
-                self._out.note("busy", f"{member.name} is busy")
+                self._journal.note("busy", f"{member.name} is busy")
                 self._rounds.presence_changed(member)
         self._members.end_lives()
         self._phases.initialisers.tick()

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from atoll.core.method.fragment import Fragment
 from atoll.core.method.schedule import Schedule
-from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.state import WorkloadState

@@ -15,14 +15,12 @@ from typing import TypedDict
 
 from atoll.core import problems
 from atoll.core.arithmetic import total
-from atoll.core.events import NEVER
 from atoll.core.explain import BY_HAND, explain
-from atoll.core.method import ending, interval_texts, intervals, stalls
-from atoll.core.method.state import Fragment
-from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.method import interval_texts, stalls
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.states import AWAY, BUSY, FINISHING, INITIAL, LIVE, TRAINING, Outcome
+from atoll.core.states import AWAY, BUSY, LIVE, Outcome
 from atoll.core.syncer.state import SyncerState
+from atoll.core.syncer.waiting import pause_or_wait
 from atoll.core.wording import enumerated
 from atoll.core.workload import (
     batch_check,
@@ -34,7 +32,6 @@ from atoll.core.workload import (
     progress,
     share_status,
     shares,
-    verdict,
 )
 from atoll.core.workload.changes import SiteChanges, lines_of
 from atoll.core.workload.orders import progress_for
@@ -81,8 +78,9 @@ class CoreStatus(TypedDict, total=False):
     busy: int
     away: int
     trained: int
-    """The tokens that the sites have trained. `merged` counts those in the shared model."""
+    """The tokens that the sites have trained."""
     merged: int
+    """The tokens in the shared model."""
     budget: int
     """The value of `merged` at which the run is expected to end."""
     merged_steps: int
@@ -109,7 +107,7 @@ class CoreStatus(TypedDict, total=False):
     by_shares: bool
     """Whether each site's data gets a fixed share of the model (`workload/shares.py`)."""
     bad_fit: str
-    """See `share_status.bad_fit_warning`."""
+    """A warning if the model fits one site's data much worse than another's; otherwise empty."""
     changes: list[str]
     """What Atoll changes in the sites' training (`core/workload/changes.py`)."""
     findings: list[str]
@@ -121,7 +119,7 @@ class CoreStatus(TypedDict, total=False):
     seen: dict[str, share_status.Seen]
     """How much of each site's work is in the model."""
     shares_left_s: float | None
-    """See `share_status.left_s`."""
+    """The time that the slowest dataset still needs. None without shares or a length in steps."""
     leases_held: int
     """How many assignments of shared data (*leases*) the sites have at present."""
     repeated_items: int
@@ -132,10 +130,10 @@ class CoreStatus(TypedDict, total=False):
 
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """The run's status, as plain values that can be encoded as JSON."""
-    roster, book = state.roster, state.workload.leases
+    roster, leases = state.roster, state.workload.leases
     interval_why = interval_texts.explanation(state.interval, settings.H)
     bad_fit = share_status.bad_fit_warning(state.workload, run)
-    pause, waiting = _pause_or_wait(state, settings, run)
+    pause, waiting = pause_or_wait(state, settings, run)
     if state.stopped_why:
         waiting = problems.decode(state.stopped_problem) or problems.SameForAll(state.stopped_why)
     remark = (  # the most important one
@@ -185,15 +183,72 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "site_warnings": [*filter(None, loop_warnings), *stalls.long_pauses(state, run)],
         "seen": share_status.seen(state.workload, settings, run),
         "shares_left_s": share_status.left_s(state.workload, settings, run),
-        "leases_held": total(map(len, book.by_life.values())),
-        "repeated_items": book.repeats,
-        "data_pass": book.epoch,
+        "leases_held": total(map(len, leases.by_life.values())),
+        "repeated_items": leases.repeats,
+        "data_pass": leases.epoch,
     }
+
+
+def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """Lines that describe what Atoll has changed in the trusted sites' training."""
+    members = state.trusted()
+    num_sites = max(settings.M, len(members))
+    sites = {
+        member.name: SiteChanges(
+            state.workload.life_of(member).plan,
+            progress_for(state.workload, settings, run, member),
+            num_sites,
+            member.report.received,
+        )
+        for member in members
+    }
+    return lines_of(sites)
+
+
+def _is_work_divided(state: SyncerState, run: RunSettings, count: ledger.Count) -> bool:
+    """Whether the run's length is known, and no work may have been done twice or at two sites."""
+    is_repeated = state.workload.loops.have_overlapped or state.workload.loops.have_begun_again
+    kind = loops.kind_of(state.workload, run)
+    # Unless the user has declared it, sites may only seem to have their own data, as when two CPUs
+    # round the same data differently.
+    is_undeclared = kind == "own" and run.data_rule != "own" and not state.workload.lists_own_data
+    is_duplicate = kind == "duplicate" or is_undeclared or run.allow_duplicate_work
+    return count.length == "known" and not (is_repeated or is_duplicate)
+
+
+def _away_remark(state: SyncerState) -> str:
+    """A remark for a site's first seconds away, before it makes the run degraded."""
+    names = state.roster.names(AWAY)
+    return f"waiting for {enumerated(names)} to reconnect" if names else ""
+
+
+def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """A remark if fewer than M sites have joined. That may be intended, so it isn't a warning."""
+    if late_data.is_second_half_reserved(state.workload, settings, run):
+        left_s = state.new_site_s + run.max_away_s - state.now_s
+        return late_data.HALF_KEPT.format(math.ceil(left_s))
+    num_ever_joined = len(state.processes)
+    if num_ever_joined < settings.M:
+        return f"{num_ever_joined} of {settings.M} expected sites have joined so far"
+    return ""
+
+
+def _downloading_remark(state: SyncerState) -> str:
+    """A remark if sites have joined, but don't train yet because they are far behind."""
+    names = [
+        member.name for member in state.roster.live() if member.report.backlog and not member.step
+    ]
+    return f"still downloading the model: {enumerated(names)}" if names else ""
+
+
+# ---------------------------------------------------------------- progress
 
 
 def _progress_of(state: SyncerState, run: RunSettings, count: ledger.Count) -> CoreStatus:
     """The keys that say how far the run has come: in tokens, in steps, and as fractions."""
-    # These amounts are in the unit of the run's length, which is usually samples.
+    # These amounts are in the unit of the run's length, which is usually samples. `due` is how much
+    # has to be trained, and `unseen_due` estimates that for the data of sites that never joined.
+    # `count.whole.merged` includes work beyond what is due, and `count.merged` doesn't.
     skipped = state.workload.length.skipped(run)  # trained by an earlier run or a checkpoint
     length = skipped + count.whole.due + count.unseen_due
     # The merged steps may exceed the run's length. But with several datasets, a surplus of one must
@@ -227,73 +282,15 @@ def _in_steps(state: SyncerState, run: RunSettings, amount: float) -> int:
     return 0 if run.budget_tokens else state.workload.length.in_config_steps(round(amount), run)
 
 
-def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
-    """Lines that describe what Atoll has changed in the trusted sites' training."""
-    members = state.trusted()
-    num_sites = max(settings.M, len(members))
-    sites = {
-        member.name: SiteChanges(
-            state.workload.life_of(member).plan,
-            progress_for(state.workload, settings, run, member),
-            num_sites,
-            member.report.received,
-        )
-        for member in members
-    }
-    return lines_of(sites)
-
-
-def _pause_or_wait(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings
-) -> tuple[str, problems.Problem | None]:
-    """The status's `pause` and `waiting`: why nothing is merged. At most one of them is set."""
-    pause = _evaluation_pause(state, settings)
-    if pause:
-        return pause, None
-    if state.phase == SUSPENDED:
-        return "", problems.SiteSuspended(state.why)
-    waiting = _why_no_progress(state, settings, run) or _why_idle(state, settings, run)
-    if not waiting and intervals.are_calls_paused(state):
-        who = enumerated(state.measuring)
-        return f"merging pauses until the link of {who} has been measured", None
-    return "", waiting
-
-
-def _is_work_divided(state: SyncerState, run: RunSettings, count: ledger.Count) -> bool:
-    """Whether the run's length is known, and no work may have been done twice or at two sites."""
-    is_repeated = state.workload.loops.have_overlapped or state.workload.loops.have_begun_again
-    kind = loops.kind_of(state.workload, run)
-    # Unless the user has declared it, sites may only seem to have their own data, as when two CPUs
-    # round the same data differently.
-    is_undeclared = kind == "own" and run.data_rule != "own" and not state.workload.lists_own_data
-    is_duplicate = kind == "duplicate" or is_undeclared or run.allow_duplicate_work
-    return count.length == "known" and not (is_repeated or is_duplicate)
-
-
 def _final_tokens(state: SyncerState, run: RunSettings, count: ledger.Count) -> int:
     """Estimate how many tokens will be merged when the run ends.
 
     This is extrapolated if the run's length counts steps, or if guests add work on top of it.
     """
-    if run.budget_tokens and state.merged == state.spent:
+    all_tokens_count = state.merged == state.spent  # merged tokens, and merged length
+    if run.budget_tokens and all_tokens_count:
         return round(count.whole.due)
     return round(count.whole.due * state.merged / count.whole.merged) if count.whole.merged else 0
-
-
-def _away_remark(state: SyncerState) -> str:
-    """A remark for a site's first seconds away, before it makes the run degraded."""
-    names = state.roster.names(AWAY)
-    return f"waiting for {enumerated(names)} to reconnect" if names else ""
-
-
-def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """A remark if fewer than M sites have joined. That may be intended, so it isn't a warning."""
-    if late_data.is_second_half_reserved(state.workload, settings, run):
-        left_s = state.new_site_s + run.max_away_s - state.now_s
-        return late_data.HALF_KEPT.format(math.ceil(left_s))
-    if len(state.processes) < settings.M:
-        return f"{len(state.processes)} of {settings.M} expected sites have joined so far"
-    return ""
 
 
 def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> float:
@@ -307,111 +304,7 @@ def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> fl
     if state.outcome == "complete":
         return 1.0
     least_done = min((part.merged / part.due for part in count.datasets if part.due), default=1.0)
-    amount = 0.0 if count.unseen else min(count.merged, least_done * count.whole.due)
+    has_untouched_data = bool(count.unseen)  # a site with its own data has never joined
+    amount = 0.0 if has_untouched_data else min(count.merged, least_done * count.whole.due)
     # Avoid exactly 0 and 1, which mean "no earlier run" and "the earlier run was complete".
     return min(0.999, max(1e-9, progress.fraction_of_run(amount, count, state.workload, run)))
-
-
-def _downloading_remark(state: SyncerState) -> str:
-    """A remark if sites have joined, but don't train yet because they are far behind."""
-    names = [
-        member.name for member in state.roster.live() if member.report.backlog and not member.step
-    ]
-    return f"still downloading the model: {enumerated(names)}" if names else ""
-
-
-def _evaluation_pause(state: SyncerState, settings: ProtocolSettings) -> str:
-    """A note if merging is paused only because learners are evaluating or saving."""
-    live, pausing = len(state.trusted_live()), state.pausing()
-    if state.phase != TRAINING or not live < settings.quorum <= live + len(pausing):
-        return ""
-    return f"no merges while sites evaluate or save: {enumerated(pausing)}"
-
-
-def _why_no_progress(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings
-) -> problems.Problem | None:
-    """Why the run isn't training: because of its phase, or because too few sites are live."""
-    if text := _waiting_text(state, settings, run):
-        return problems.SameForAll(text)
-    if state.workload.idle_since_s != NEVER:
-        return None  # see `_why_idle`
-    has_any_joined = bool(state.processes)
-    if has_any_joined and not state.roster.everybody() and not state.workload.missing:
-        return problems.AllLoopsEnded()
-    live = len(state.trusted_live())
-    if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
-        return problems.SameForAll(f"{live} of {settings.quorum} required sites are live")
-    return None
-
-
-def _waiting_text(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """What the run waits for before or after its training, or while only guests are live."""
-    if state.phase == ENDED:
-        return f"the run has ended: {state.why}"
-    if state.phase == FINISHING:
-        return _finishing_text(state, settings, run)
-    if state.roster.live() and not state.trusted_live():
-        return (
-            "only guests are live, and their work is only merged with that of a trusted site: "
-            "start one with run.invite, or with an invite for `--role trusted`"
-        )
-    if state.phase == INITIAL:
-        num_saved = len([fragment for fragment in state.fragments if fragment.version >= 0])
-        ready = f"{num_saved} of {len(state.fragments)} fragments are saved"
-        if not state.initialiser_life:  # no site has been asked for them yet
-            return f"waiting for a site to send the initial weights: {ready}"
-        names = [
-            member.name for member in state.roster.everybody() if state.is_asked_for_initial(member)
-        ]
-        verb = "are" if len(names) > 1 else "is"
-        text = f"{enumerated(names)} {verb} sending the initial weights"
-        is_training = any(member.step for member in state.roster.everybody())
-        return f"{text}: {ready}" + ("; training has begun" if is_training else "")
-    return ""
-
-
-def _finishing_text(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """What a run that is ending still waits for: the last steps, or the last merges."""
-    stepping = [member.name for member in state.trusted_live() if member.report.steps_ahead]
-    if stepping:
-        return f"the last steps are under way at {enumerated(stepping)}"
-    num_final = len([fragment for fragment in state.fragments if fragment.final])
-    text = f"{state.why}; merging the last work, {num_final} of {len(state.fragments)} parts done"
-    for fragment in state.fragments:
-        if fragment.in_last_round and not fragment.final:
-            name = ending.awaited(state, settings, run, fragment)
-            return f"{text}, waiting for {name}" if name else text
-    return text
-
-
-def _why_idle(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings
-) -> problems.Problem | None:
-    """While no site adds to the model: which sites the run waits for, and for how long."""
-    names = verdict.awaited_now(state.workload, settings, run)
-    if not names:
-        return None
-    left_s = max(0.0, state.workload.idle_since_s + run.max_held_s - state.now_s)
-    return problems.SitesAwaited(
-        tuple(names),
-        left_s,
-        is_merging_paused=state.workload.held_since_s != NEVER,
-        can_remove=names[0] in state.workload.sites and shares.are_in_force(state.workload, run),
-    )
-
-
-def fragment_activity(fragment: Fragment, state: SyncerState) -> str:
-    """What a fragment's open round or merge is doing; empty between two rounds."""
-    round, merge = fragment.round, fragment.merge
-    if round is not None:
-        why = round.why(state.now_s)
-        left_s = max(0.0, round.over_s() - state.now_s)
-        who = enumerated(sorted(round.missing)) or "learners"
-        return f"{why}; waiting up to {left_s:.0f} s more for {who}"
-    if merge is not None:
-        again_s = fragment.retry_at_s - state.now_s
-        retry = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
-        who = enumerated([term.learner for term in merge.terms])
-        return f"merging work from {who}{retry}"
-    return "finished" if fragment.final else ""

@@ -11,6 +11,12 @@ degraded. For example, a, b and c are training, and b's machine fails:
 The last rule is for rented machines, which get a new name each time. Without it, a fleet of eight
 would soon have dozens of missing sites. `may_replace` has the exceptions.
 
+A site whose loop has ended is *done*. That end is stored with its *seat*, the numbered place in the
+run by which its work is counted. A loop ends in one of two ways (`length.ends_with_loops`):
+
+    the loops end the run    a script's own loop runs to its end, which may set the run's length
+    the run ends the loops   a trainer is told when to stop, so only an earlier stop is news
+
 The functions here only decide, and write records to the log. `records.py` applies those records.
 """
 
@@ -34,10 +40,10 @@ from atoll.core.workload.state import WorkloadState
 def may_replace(state: WorkloadState, new: str, old: str) -> bool:
     """Whether site `new` can stand in for the missing site `old`.
 
-    A guest (an untrusted site) can't replace a trusted site. With non-IID data, their fingerprints
-    must match.
+    A guest (an untrusted site) can't replace a trusted site. With non-IID data, the fingerprints
+    of their datasets must match.
     """
-    new_site, old_site = state.sites.get(new), state.sites.get(old)
+    new_site, old_site = state.sites.get(new), state.sites.get(old)  # only has trusted sites
     if old in state.listed:  # `atoll up` has started it, so the user still wants it
         return False
     if old_site is None:  # a guest is missing
@@ -71,7 +77,8 @@ def decide_departure(
     it.
 
     `has_left` is true if the site said goodbye, and false if it was lost. `since_s` is when it went
-    away.
+    away. In the record, `missing` is why the site is missing, and `heir` is its replacement. Each
+    is empty if it doesn't apply.
     """
     is_done = has_left and member.report.is_done
     # Non-IID data is still needed, even if its site thinks that it is done.
@@ -87,7 +94,8 @@ def decide_departure(
 def _replacement_of(state: WorkloadState, lost: MemberView, since_s: float) -> str:
     """The new site that joined while `lost` was away, and replaces it; empty if there is none."""
     for candidate in state.view.roster.everybody():
-        is_free = candidate.came_s > since_s and not state.life_of(candidate).in_place_of
+        joined_since = candidate.came_s > since_s
+        is_free = joined_since and not state.life_of(candidate).in_place_of  # it replaces nobody
         if is_free and may_replace(state, candidate.name, lost.name):
             return candidate.name
     return ""
@@ -102,10 +110,10 @@ def record_command(
     out: Recorder,
 ) -> None:
     """Log a command from the user or a site's supervisor, such as "remove b" or "b has
-    finished".
+    finished". `was_member` says whether the site that it names was in the run until now.
     """
     match command:
-        case ev.SitesListed(sites, has_own_data):
+        case ev.SitesListed(sites, has_own_data):  # `atoll up` is starting these sites
             fields = {"sites": " ".join(sites)}
             if has_own_data:
                 fields["has_own_data"] = "yes"
@@ -192,7 +200,9 @@ def _has_stopped_early(plan: Plan, steps: int) -> bool:
     # Its length is the config's or the one that Atoll gave it, and it may have resumed part-way.
     own_lengths = plan.job.total_steps, plan.assignment.steps
     has_run_out = steps in own_lengths or plan.job.steps_done + steps in own_lengths
-    return all(own_lengths) and not (plan.job.ends_itself or has_run_out)
+    are_lengths_known = all(own_lengths)
+    always_runs_to_end = plan.job.ends_itself  # a script's own loop, rather than a trainer
+    return are_lengths_known and not (always_runs_to_end or has_run_out)
 
 
 def _pauses_merging(state: WorkloadState, absent: str) -> bool:

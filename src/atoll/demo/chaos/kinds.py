@@ -9,7 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from atoll.core.settings import SettingsError, unknown_key
+from atoll.core.setting_keys import unknown_key
+from atoll.core.settings import SettingsError
 
 SYNCER: Final = "syncer"
 Aim = Literal["learner", "syncer"]

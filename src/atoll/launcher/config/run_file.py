@@ -19,15 +19,8 @@ import msgspec
 import tomli_w
 
 from atoll.common.store.disk import write_whole
-from atoll.core.settings import (
-    JobSettings,
-    ProtocolSettings,
-    RunSettings,
-    SettingsError,
-    names_for_users,
-    refuse_unknown,
-    unknown_key,
-)
+from atoll.core.setting_keys import names_for_users, refuse_unknown, unknown_key
+from atoll.core.settings import JobSettings, ProtocolSettings, RunSettings, SettingsError
 from atoll.syncer.settings import ServiceSettings, SyncerSettings, settings_from
 from atoll.tensors.settings import MergeSettings, OuterSettings
 

@@ -33,13 +33,8 @@ from atoll.common.protocol.limits import LONGEST_REMARK
 from atoll.core.batch_slices import WHOLE
 from atoll.core.job import Assignment, Job, assign
 from atoll.core.outcomes import Refused
-from atoll.core.placeholders import (
-    NO_PLACEHOLDERS,
-    Placeholders,
-    division_of,
-    for_loop,
-    for_trainer,
-)
+from atoll.core.placeholder_advice import for_loop, for_trainer
+from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders, division_of
 from atoll.core.plans import Plan, Remarks
 from atoll.learner.adapter import own_files
 from atoll.learner.adapter.division_check import DivisionCheck

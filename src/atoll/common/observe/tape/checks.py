@@ -26,7 +26,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.method.state import Fragment
+from atoll.core.method.fragment import Fragment
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.state import SyncerState
 

@@ -1,0 +1,118 @@
+"""Applies the method's records to its state.
+
+A *record* is a decision in the run's log (`journal.py`), with a kind and some string fields. The
+same code applies it live and after a restart. A *life* lasts from when a learner joins until it
+leaves, and its *incarnation* is its number.
+
+    kind          meaning                            fields that are read here
+    incarnation   a learner has joined               learner, process, incarnation, guest
+    departed      a life has ended                   learner, incarnation, tokens, step, code
+    phase         the run has entered a new phase    phase, why, budget, outcome, cause
+    listed        `atoll up` has started the sites
+
+`guest` is only present for an untrusted learner. `outcome` and `cause` are optional too.
+`workload/records.py` also sees every record, and `versions.py` applies the entries of merges.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from atoll.core.bounded import remember
+from atoll.core.ids import digest_of_weights
+from atoll.core.method.roster import new_member
+from atoll.core.method.state import Clocks, MethodState, process_key
+from atoll.core.reasons import SUSPENDED
+from atoll.core.settings import ProtocolSettings
+from atoll.core.states import FINISHING, INITIAL, LEFT, TRAINING, Cause, Outcome, Stop
+
+
+def apply_record(
+    state: MethodState, kind: str, fields: dict[str, str], settings: ProtocolSettings
+) -> None:
+    """Apply a record to the state."""
+    match kind:
+        case "incarnation":
+            _begin_life(state, fields, settings)
+        case "departed":
+            _end_life(state, fields)
+        case "phase":
+            _set_phase(state, fields)
+        case "listed":  # `atoll up` has started the sites again
+            state.stopped_why = state.stopped_problem = ""
+
+
+def _begin_life(state: MethodState, fields: dict[str, str], settings: ProtocolSettings) -> None:
+    """Add a member for a learner that has joined, in place of any older life under its name."""
+    name, process = fields["learner"], fields["process"]
+    incarnation = int(fields["incarnation"])
+    state.incarnation = max(state.incarnation, incarnation)
+    if state.asking.get(name) == process:
+        del state.asking[name]
+    old = state.roster.members.get(name)
+    if old is not None and old.incarnation > incarnation:  # a newer life has begun already
+        remember(state.replaced, process_key(name, process), incarnation)
+        return
+
+    # A successful join ends these complaints.
+    state.from_newer_copy.pop(name, None)
+    state.stopped_why = state.stopped_problem = ""
+
+    member = new_member(name, process, incarnation, settings.P)
+    member.began_s = state.now_s
+    if old is not None:
+        state.forget(old)
+        member.came_s = old.came_s
+    previous_process = state.processes.get(name)
+    if previous_process is None:  # the run has never seen this site
+        member.came_s = state.new_site_s = state.now_s
+    elif previous_process != process:  # the site was restarted: its old process can't rejoin
+        remember(state.replaced, process_key(name, previous_process), incarnation)
+    remember(state.processes, name, process)
+
+    # Only trusted sites have stall timers. They keep running if the same process rejoins, and
+    # are removed if a guest takes over a trusted site's old name.
+    old_clocks = state.clocks.pop(name, Clocks())
+    if "guest" not in fields:
+        remember(state.clocks, name, old_clocks if previous_process == process else Clocks())
+    state.roster.members[name] = member
+    state.schedule.add(name, step=0, settings=settings)
+
+
+def _end_life(state: MethodState, fields: dict[str, str]) -> None:
+    """Remove a member. A member that left on purpose stays until its uploads are merged."""
+    member = state.roster.current(fields["learner"], int(fields["incarnation"]))
+    if member is None:
+        return
+    state.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
+    if fields["code"] == LEFT:
+        member.state = LEFT
+        member.connected = False
+        state.schedule.remove(member.name)
+    else:
+        state.forget(member)
+
+
+def _set_phase(state: MethodState, fields: dict[str, str]) -> None:
+    """Enter a new phase. If the run goes back to training, undo the state of its ending."""
+    is_reopened = state.phase != INITIAL and fields["phase"] in (INITIAL, TRAINING)
+    ends_initialisation = state.phase == INITIAL and fields["phase"] != SUSPENDED
+    if ends_initialisation:
+        state.new_site_s = state.now_s  # the wait for more sites counts from here
+        # Nothing is merged before this record, so the digests are those of version 0.
+        digest = digest_of_weights(fragment.digest for fragment in state.fragments)
+        state.initial_digest = digest if fields["phase"] == TRAINING else ""
+    state.phase, state.why = fields["phase"], fields["why"]
+    state.budget = int(fields["budget"])
+    state.outcome = cast(Outcome | None, fields.get("outcome"))
+    if "cause" in fields:
+        state.stop = Stop(cast(Cause, fields["cause"]), state.why)
+    if state.phase == FINISHING:
+        state.finishing_s = state.now_s
+    if state.proposed == state.phase:
+        state.proposed = ""
+    if is_reopened:
+        state.stop = None
+        state.is_resumed = False
+        for fragment in state.fragments:
+            fragment.in_last_round = fragment.final = False
