@@ -188,7 +188,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
     def fails(*_: object) -> None:
         raise OSError("no room")
 
-    monkeypatch.setattr("atoll.launcher.model.export.save_file", fails)
+    monkeypatch.setattr("atoll.launcher.model.weight_files.save_file", fails)
     with pytest.raises(OSError, match="no room"):
         export(trained[0], "--out", tmp_path / "model")
     assert list(tmp_path.iterdir()) == []
@@ -196,7 +196,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_an_invite_to_a_syncer_that_is_gone_names_the_fix(trained, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("atoll.launcher.model.parameters.PATIENCE_S", 0.2)
+    monkeypatch.setattr("atoll.launcher.model.sources.PATIENCE_S", 0.2)
     assert export(trained[0] / "run.invite", "--out", tmp_path / "model") == 2
     assert "start its syncer, or use the run's own folder" in capsys.readouterr().err
 

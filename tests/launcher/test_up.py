@@ -24,7 +24,7 @@ from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder, invite_at
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines.here import Here
-from atoll.launcher.model import export
+from atoll.launcher.model import weight_files
 from atoll.launcher.model_upload import send_model
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
@@ -141,7 +141,7 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
 
     with monkeypatch.context() as bad_disk:
         wrong = lambda tensors, *rest: save_file({k: v + 1 for k, v in tensors.items()}, *rest)  # noqa: E731
-        bad_disk.setattr(export, "save_file", wrong)
+        bad_disk.setattr(weight_files, "save_file", wrong)
         assert command("down", "reef", "--out", "bad") == 1
     assert "4 tensors in bad are damaged" in capsys.readouterr().err
     assert RUN.exists() and not processes_of(RUN.absolute())

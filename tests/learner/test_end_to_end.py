@@ -26,7 +26,7 @@ from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.common.watcher import fetch_status
 from atoll.core.troubles import OUTLIER, sentence
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.model.parameters import from_syncer
+from atoll.launcher.model.sources import from_syncer
 from atoll.learner.follower import follow_run
 from atoll.learner.site_options import SiteOptions
 from atoll.tensors import Layout

@@ -14,7 +14,7 @@ from atoll.common.store.log.entries import NewVersion
 from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.core.ids import USUAL, Coding
 from atoll.core.method.links import SyncInterval
-from atoll.launcher.model.parameters import from_store, from_syncer
+from atoll.launcher.model.sources import from_store, from_syncer
 from atoll.syncer.settings import SyncerSettings
 from syncer.client import RUN, operators_invite, serving, settings_of, until
 from syncer.merger import counting

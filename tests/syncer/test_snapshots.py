@@ -29,7 +29,8 @@ from atoll.common.store.log.rollback import roll_back
 from atoll.common.store.log.snapshots import read_snapshot
 from atoll.common.store.log.versions import stored_model
 from atoll.launcher.model import parameters
-from atoll.launcher.model.parameters import NotPublishedError, from_store, from_syncer
+from atoll.launcher.model.parameters import NotPublishedError
+from atoll.launcher.model.sources import from_store, from_syncer
 from atoll.learner.follower import follow_run
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.syncer.driver import SyncerDriver

@@ -72,7 +72,7 @@ def export(
     model's folder instead of the run.
     """
     # Deferred, because importing torch takes seconds.
-    from atoll.launcher.model.parameters import snapshots_of
+    from atoll.launcher.model.sources import snapshots_of
 
     if only_list:
         _list_snapshots(run, snapshots_of(RunFolder(run)), as_json)

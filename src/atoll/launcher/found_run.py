@@ -8,6 +8,9 @@ Only places that the user has named are contacted: those that `atoll up` has rec
 folder, and those in the run file or on the command line. The syncer's files also list the run's
 places and its store. But a remote machine could have written anything there, so the user has to
 confirm these by naming them too.
+
+A *store* is a bucket or shared folder that holds the run. An *invite* has the syncer's address (or
+the store) and the credentials for it.
 """
 
 from __future__ import annotations
@@ -66,22 +69,24 @@ class FoundRun:
         """The syncer's place; empty if it is unknown."""
 
     def find(self, known: Iterable[str]) -> None:
-        """Poll the `known` places, and those that `atoll up` has recorded. Call it again to
-        refresh.
+        """Poll the `known` places, which the user has named, and those recorded by `atoll up`.
 
-        Raises SettingsError if there is no trace of the run.
+        Call it again to refresh. Raises SettingsError if there is no trace of the run.
         """
         self.found = {}
         self.failed_places = {}
         self._recorded = recorded_places(self.folder)
-        in_parallel(self._poll, dict.fromkeys([*known, *(part.place for part in self._recorded)]))
+        recorded_at = [part.place for part in self._recorded]
+        in_parallel(self._poll, dict.fromkeys([*known, *recorded_at]))  # each place only once
         gone = self._forget_gone_places()
-        self.syncer_place = dict(self._recorded).get(SYNCER, "")
+        place_of_part = dict(self._recorded)
+        self.syncer_place = place_of_part.get(SYNCER, "")
         has_lost_syncer_place = bool(gone) and not self.syncer_place
         if not has_lost_syncer_place:  # otherwise, any syncer that we find would be an old one
             self._find_syncer()
         self._forget_foreign_parts()
-        if not (any(self.found.values()) or self.failed_places or self.folder.invite.exists()):
+        has_found_part = any(self.found.values())
+        if not (has_found_part or self.failed_places or self.folder.invite.exists()):
             raise self._not_found_error()
 
     def _forget_gone_places(self) -> set[str]:
@@ -102,6 +107,7 @@ class FoundRun:
 
     def _forget_foreign_parts(self) -> None:
         """Forget the parts that have another run's ID, or that `atoll up` didn't start there."""
+        # A run has several IDs if it has lost its log. Without its folder, we take the syncer's ID.
         run_ids = self.folder.run_ids or ([self.syncer.run_id] if self.syncer else [])
         recorded_at = {place for _, place in self._recorded}
         for place, states in self.found.items():
@@ -115,7 +121,7 @@ class FoundRun:
         others = [folder.root.name for folder in folders_here()]
         where = " or on ".join([str(self.folder.root), *self.found])
         fix = "pass its file, its --dir, or the place of its syncer with --site"
-        if Path(f"{self.name}-output").is_dir():
+        if Path(f"{self.name}-output").is_dir():  # `atoll down` leaves this folder
             fix = f"it may be down already, see {self.name}-output. If not, {fix}"
         if others:
             fix += f". The runs here are: {', '.join(others)}"
@@ -126,20 +132,21 @@ class FoundRun:
         places = [place for place, parts in self.found.items() if SYNCER in parts]
         if self.syncer_place:  # a site can't pose as the syncer
             places = [place for place in places if place == self.syncer_place]
-        copies: dict[str, Part] = {}
+        syncer_parts: dict[str, Part] = {}
         for place in places:
             with self.recording_errors(place):
                 part = self.places[place].read_syncer()
                 if part is not None:
-                    copies[place] = part
-        if not copies:
+                    syncer_parts[place] = part
+        if not syncer_parts:
             return
         # Places that share a home directory all see the part. Prefer the place that it names.
-        place = max(copies, key=lambda place: copies[place].table.on == place)
-        part = copies[place]
+        at_own_place = [place for place, part in syncer_parts.items() if part.table.on == place]
+        place = at_own_place[0] if at_own_place else next(iter(syncer_parts))
+        part = syncer_parts[place]
         if part.run_id in self.folder.earlier_ids:
-            return  # this syncer was replaced by a rescue (`rescue.py`)
-        if self.folder.run_id not in ("", part.run_id):
+            return  # its log was lost, and the run has gone on with a new ID (`rescue.py`)
+        if self.folder.run_id not in ("", part.run_id):  # "" if this machine has no such folder
             raise SettingsError(
                 f"the run {self.name!r} on {place} isn't the one in {self.folder.root}. To end it "
                 "anyway, use --dir with a folder that is empty"
@@ -211,7 +218,8 @@ class FoundRun:
         ]
         options = [f"--site {quote(place)}" for place in unnamed]
         if invite.store not in ("", self.store):
-            options.append(f"--at {quote(invite.store.rpartition('/')[0])}")
+            parent, _, _run_name = invite.store.rpartition("/")  # such as s3://bucket/reef
+            options.append(f"--at {quote(parent)}")
         if options:
             raise SettingsError(
                 f"the syncer on {self.syncer_place} says that the run also uses other places. If "
@@ -220,9 +228,11 @@ class FoundRun:
         return invite
 
     def reaching(self, invite: Invite) -> AbstractContextManager[Watcher]:
-        """A context with a watcher that is connected to the run's syncer."""
+        """A context with a `Watcher`, which polls the syncer for the run's status."""
         if self.syncer is not None:
             return reaching(self.places[self.syncer_place], self.syncer, invite)
+        # Without the syncer's part, use the invite as it is. If the run's log (its durable state)
+        # is in the run's folder, the watcher gets that as well.
         is_log_here = self.syncer_place in ("", HERE) and self.folder.invite.exists()
         blobs = self.folder.blobs() if is_log_here and not invite.store else None
         return nullcontext(Watcher(invite, blobs))

@@ -11,6 +11,14 @@ model from time to time. These sources are tried in order:
 The answer "there is no model" allows `atoll down` to delete the run. So it is only given if the log
 says so, if no syncer has ever run, or if the model has been fetched before. Any other failure to
 find the model raises an error.
+
+Trying the log (1 to 3) has one of these results:
+
+    parameters   has_read_log   log_error    meaning
+    the model    True           empty        the search is over
+    None         True           empty        the log has no complete model
+    None         False          the reason   the log can't be read, but may still have a model
+    None         False          empty        the log is lost, or it isn't known where it is
 """
 
 from __future__ import annotations
@@ -33,19 +41,21 @@ from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.log.reader import has_begun, read_run
 from atoll.common.store.log.versions import stored_model
 from atoll.common.store.places import store_at
-from atoll.common.watcher import RefusedHereError, UnreachableError, history_of
+from atoll.common.watcher import Poll, RefusedHereError, UnreachableError, Watcher, history_of
 from atoll.core.reasons import ENDED
 from atoll.core.states import INITIAL
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import ANSWER_S, POLL_S, START_S
+from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import EngineError, NoModelError, last_line
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.health import format_time, last_heard
 from atoll.launcher.log_excerpts import NUM_CRASH_LINES
-from atoll.launcher.model.parameters import NotPublishedError, Parameters, from_store, from_syncer
+from atoll.launcher.model.parameters import NotPublishedError, Parameters
 from atoll.launcher.model.site_copy import from_site_copy
+from atoll.launcher.model.sources import from_store, from_syncer
 from atoll.launcher.node.part import Part, syncers_store
 from atoll.launcher.places import naming_errors
 from atoll.launcher.syncer_place import has_lost_log
@@ -78,6 +88,7 @@ class ModelSearch:
     may_restart: bool
     """Whether the syncer may be restarted to serve the model. Only if the run is being stopped."""
     say: Callable[[str], None]
+    """Shows a line to the user."""
     stack: ExitStack
     """Keeps the tunnels open and the downloaded files on disk, because tensors are read lazily."""
     parameters: Parameters | None = None
@@ -85,7 +96,8 @@ class ModelSearch:
     past: Past = field(default_factory=Past)
     """The run's last status and the dashboard's history. Empty if the log wasn't read."""
     has_read_log: bool = False
-    """Whether the log was read, directly or through the syncer."""
+    """Whether we know what the log holds: it was read, directly or through the syncer, or it is
+    empty because no syncer has ever run."""
     log_error: str = ""
     """Why the run's log couldn't be read. It may still exist, with a newer model than any copy."""
 
@@ -188,7 +200,7 @@ class ModelSearch:
             with naming_errors(SYNCER, place):
                 self._ask_syncer(syncer, invite)
         except (EngineError, RefusedHereError) as error:
-            nodes = engine.files(SYNCER)
+            nodes = engine.files(SYNCER)  # access to its folder, on each of its machines
             if not nodes:  # files can't be downloaded from this kind of place
                 raise EngineError(str(error)) from error
             if self.may_restart:  # otherwise it is no surprise that the syncer doesn't run
@@ -198,7 +210,7 @@ class ModelSearch:
                 raise EngineError(f"{error}. Its log is there, but can't be read") from error
 
     def _read_log(self, invite: Invite, blobs: Blobs) -> None:
-        """Read the log in `blobs`, and set `parameters` if it has every fragment of the model."""
+        """Read the log in `blobs`, and set `parameters` if it has a complete model."""
         if not has_begun(blobs):
             # An empty log only proves that there is no model if no syncer has ever run.
             self.has_read_log = not self.run.folder.syncer_ran_flag.exists()
@@ -206,30 +218,23 @@ class ModelSearch:
         found = stored_model(read_run(blobs))
         self.past = load_history(blobs)
         self.has_read_log = True
+        # The model is stored in fragments, and each stored fragment has a *chain* of files.
         if found is not None and len(found.chains) == found.layout.num_fragments:
             self.parameters = from_store(invite, self.run.folder.root, blobs, self.fp32)
 
     def _ask_syncer(self, syncer: Part, invite: Invite) -> None:
         """Get the model from the syncer, restarting it first if allowed. Raises EngineError."""
         engine = self.run.places[self.run.syncer_place]
-        if syncer.table.on != engine.on:
+        if syncer.table.on != engine.on:  # places with one home directory see each other's parts
             raise EngineError("its part.json is for another place")
         if self.may_restart:  # a syncer exits after its run's end, unless `keeps_serving` is set
             self.say("asking the syncer for the model")
             syncer = msgspec.structs.replace(syncer, keeps_serving=True)
             engine.stop(SYNCER)
-            engine.prepare(syncer, None)
+            engine.prepare(syncer, work=None)
             engine.start(syncer)
         watcher = self.stack.enter_context(self.run.reaching(invite))
-        limit_s = START_S if self.may_restart else ANSWER_S
-        while True:
-            poll = watcher.poll()
-            if poll.answers:
-                break
-            if not self.run.state_now(SYNCER, engine.on).is_active or poll.silent_s > limit_s:
-                output = engine.logs(SYNCER, NUM_CRASH_LINES)
-                raise EngineError(f"it doesn't serve the model: {last_line(output)}", output)
-            time.sleep(max(POLL_S, engine.poll_s / 3))
+        poll = self._await_answer(watcher, engine)
         if poll.status["phase"] == ENDED and not self.may_restart:
             time.sleep(LINGER_S)  # don't begin a download from a syncer that is about to exit
             if not watcher.poll().answers:
@@ -237,13 +242,27 @@ class ModelSearch:
         self.has_read_log = True
         with suppress(UnreachableError):
             self.past = history_of(watcher)
-        if poll.status["phase"] not in ("starting", INITIAL):
+        has_model = poll.status["phase"] not in ("starting", INITIAL)
+        if has_model:
             self.parameters = from_syncer(watcher.invite, self.fp32)
+
+    def _await_answer(self, watcher: Watcher, engine: Engine) -> Poll:
+        """Poll until the syncer answers. Raises EngineError if it exits, or stays silent."""
+        max_silent_s = START_S if self.may_restart else ANSWER_S  # an hour, or a minute
+        while True:
+            poll = watcher.poll()
+            if poll.answers:
+                return poll
+            if not self.run.state_now(SYNCER, engine.on).is_active or poll.silent_s > max_silent_s:
+                output = engine.logs(SYNCER, NUM_CRASH_LINES)
+                raise EngineError(f"it doesn't serve the model: {last_line(output)}", output)
+            time.sleep(max(POLL_S, engine.poll_s / 3))
 
     def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:
         """Download the run's log, without the weight files that the newest model doesn't need."""
         remote_store = syncers_store(invite.run, invite.run_id)
-        local_store = self._new_folder()
+        local_store = self._temporary_folder()
+        # `new_files` lists what the part has written since its setup.
         files = [file for file in node.new_files() if file.path.is_relative_to(remote_store)]
         names = {file: str(file.path.relative_to(remote_store)) for file in files}
         weight_files = {file for file in files if names[file].startswith(f"{VERSIONS}/")}
@@ -252,7 +271,7 @@ class ModelSearch:
         node.download({file: local_store / names[file] for file in entries})
         blobs = store_at(str(local_store))
         found = stored_model(read_run(blobs)) if has_begun(blobs) else None
-        # A fragment's *chain* is its last full copy, and the increments after that.
+        # A fragment's chain is its last full copy, and the increments after that.
         chains = () if found is None else found.chains.values()
         needed = {name for chain in chains for stored in chain.needed for name in stored.files}
         node.download(
@@ -271,19 +290,20 @@ class ModelSearch:
                 for node in self.run.places[place].files(site):
                     nodes[node] = [file for file in node.new_files() if file.path.match(pattern)]
             times = [file.modified_s for files in nodes.values() for file in files]
+            # A site on this machine keeps its copy in the run's folder instead.
             times += [path.stat().st_mtime for path in self.run.folder.root.glob(pattern)]
             if times:
                 yield _SavedCopy(site, max(times), nodes)
 
     def _read_copy(self, copy: _SavedCopy, invite: Invite | None) -> Parameters:
         """Download a site's copy, if it is remote, and open it."""
-        root = self._new_folder() if copy.nodes else self.run.folder.root
+        root = self._temporary_folder() if copy.nodes else self.run.folder.root
         for node, files in copy.nodes.items():
             node.download({file: root / file.path for file in files})
         folders = {path.parent for path in root.glob(COPY_PATTERN.format(site=copy.site))}
         return from_site_copy(sorted(folders), invite.run_id if invite else None, self.fp32)
 
-    def _new_folder(self) -> Path:
+    def _temporary_folder(self) -> Path:
         # Not in /tmp, which is often too small for a model.
         return Path(self.stack.enter_context(TemporaryDirectory(prefix=".atoll-", dir=".")))
 

@@ -11,7 +11,7 @@ from torch import nn
 
 import atoll
 from atoll.common.watcher import ask_to_stop, fetch_status
-from atoll.launcher.model.parameters import from_syncer
+from atoll.launcher.model.sources import from_syncer
 from syncer.client import Merger, begun, operators_invite, serving, settings_of, until
 
 

@@ -16,7 +16,7 @@ import torch
 
 import warm
 from atoll.common.store.folder import FolderBlobs
-from atoll.launcher.model.parameters import from_store
+from atoll.launcher.model.sources import from_store
 from learner.distributed.gpu_process import WAITS, loss_of, new_model
 from learner.distributed.test_together import Islands, islands
 

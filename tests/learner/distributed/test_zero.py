@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from atoll.common.store.folder import FolderBlobs
-from atoll.launcher.model.parameters import from_store
+from atoll.launcher.model.sources import from_store
 from learner.distributed.test_together import Islands, islands
 
 SITE = Path(__file__).with_name("sharded_process.py")

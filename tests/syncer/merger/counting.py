@@ -18,7 +18,7 @@ import atoll
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.interface import Blobs
 from atoll.core.method import weights
-from atoll.launcher.model.parameters import from_store
+from atoll.launcher.model.sources import from_store
 from atoll.syncer.merger.pool import MergerPool
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors.settings import MergeSettings, OuterSettings

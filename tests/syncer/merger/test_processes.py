@@ -26,7 +26,7 @@ from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.common.watcher import fetch_status
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.model.parameters import from_syncer
+from atoll.launcher.model.sources import from_syncer
 from atoll.syncer.merger import MergerLost, pool
 from atoll.syncer.merger.pool import MergerPool, PoolOptions
 from atoll.syncer.merger.process import MergerProcess

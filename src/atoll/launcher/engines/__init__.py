@@ -43,12 +43,14 @@ ENGINES = {
 }
 """Maps each kind of place to the name of its class. Modules are imported on demand."""
 USE_BUCKET = 'keep the run in a bucket, with --at s3://NAME or [launch] at = "s3://NAME"'
+"""The advice in errors if a place can't host a syncer that has no bucket."""
 
 
 class Engine(ABC):
     """Manages the parts of one run at one place. Methods raise EngineError.
 
-    The class variables describe how the place's machines differ from others.
+    The class variables describe how the place's machines differ from others. In these docstrings,
+    "here" is the engine's place, and "this machine" is the user's, on which `atoll up` runs.
     """
 
     poll_s: ClassVar[float] = 3.0
@@ -58,7 +60,8 @@ class Engine(ABC):
     loses_site_files: ClassVar[bool] = True
     """Whether the files that a site writes in its working folder are lost when the site ends."""
     can_keep_run_log: ClassVar[bool] = True
-    """Whether a syncer can keep the run's log on a disk here, and find it after a restart."""
+    """Whether a syncer can keep the run's log (its durable state) on a disk here, and find it
+    after a restart."""
     sees_folders: ClassVar[bool] = True
     """Whether the machines can mount a folder that other places also see."""
     takes_tunnels: ClassVar[bool] = False
@@ -139,7 +142,15 @@ class Engine(ABC):
 
     # ------------------------------------------------------------ hosting the syncer
     # The defaults describe a place whose syncer can only be reached through a bucket or a shared
-    # folder. An engine overrides the methods for the other ways that it supports.
+    # folder. An engine overrides the methods for the other ways that it supports:
+    #
+    #     from              to                 method                 returns
+    #     a site anywhere   a syncer here      route_to_syncer        an address or a tunnel
+    #     a site anywhere   a syncer here      is_reached_by          whether that would work
+    #     a site here       an SSH server      can_reach              whether that would work
+    #     a site here       this machine       forwards_from_sites    commands to keep running
+    #     this machine      a syncer here      forward_to_syncer      a command to keep running
+    #     this machine      a syncer here      reach                  an address, in a context
 
     def syncer_options(self, site_options: dict[str, object]) -> dict[str, object]:
         """The `options` that a syncer inherits from the site that it accompanies."""
@@ -213,7 +224,8 @@ def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
 def label_of(text: str, longest: int = 63) -> str:
     """Convert a name to a valid DNS label, which every engine accepts.
 
-    If the name has to change, a checksum is appended, so that different names stay different.
+    If the name has to change, a checksum is appended, so that different names stay different:
+    "reef" stays "reef", but "My_Run" becomes "my-run-" and eight hex digits.
     """
     plain = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
     if plain == text and len(text) <= longest:

@@ -44,7 +44,7 @@ from atoll.launcher.node.part import PART, SCRIPT, STOP_S, Part, PartState
 from atoll.launcher.node.state import STATE
 from atoll.threads import log_crash, new_thread
 
-TAIL_BYTES = 1000
+TAIL_BYTES_PER_LINE = 1000
 """How many bytes to read from the end of a log for each line that is wanted."""
 
 
@@ -74,11 +74,11 @@ class Here(Engine):
         return share_gpus(parts, Gpus.listed_in(listing))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
-        home = self._parts_folder / part.name
-        home.mkdir(0o700, parents=True, exist_ok=True)
+        part_folder = self._parts_folder / part.name
+        part_folder.mkdir(0o700, parents=True, exist_ok=True)
         self.folder.claims.mkdir(exist_ok=True)  # where sites record which output folders they use
-        for name, body in part.to_files(None).items():
-            replace_private(home / name, body)
+        for name, body in part.to_files(work=None).items():
+            replace_private(part_folder / name, body)
         self._run_script(part, "check")
 
     def probe(self, part: Part) -> None:
@@ -86,7 +86,10 @@ class Here(Engine):
             self._run_script(part, "probe")
 
     def _run_script(self, part: Part, mode: str) -> None:
-        """Run the part's `start.sh` in the mode "check" or "probe", and wait for it."""
+        """Run the part's `start.sh` in the mode "check" or "probe", and wait for it.
+
+        Neither mode starts the part. "probe" tests the site's connection to the syncer.
+        """
         command = ["bash", str(self._parts_folder / part.name / SCRIPT), mode]
         done = subprocess.run(
             command, env=self._environment(part), capture_output=True, text=True, check=False
@@ -95,20 +98,20 @@ class Here(Engine):
             raise EngineError(last_line(done.stderr), done.stdout + done.stderr, done.returncode)
 
     def start(self, part: Part) -> None:
-        home = self._parts_folder / part.name
+        part_folder = self._parts_folder / part.name
         log = self.folder.log(part.name)
         is_tied = part.name in self.parts_to_tie
         log.parent.mkdir(parents=True, exist_ok=True)
-        self._close_tie(part.name)
-        with (home / "lock").open("w") as lock, log.open("ab") as out:
+        self._close_tie(part.name)  # the pipe of an earlier start, if any
+        with (part_folder / "lock").open("w") as lock, log.open("ab") as out:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            delete_file(home / "ended")
-            delete_file(home / STATE)
-            (home / "stamp").write_text(part.stamp)
+            delete_file(part_folder / "ended")
+            delete_file(part_folder / STATE)
+            (part_folder / "stamp").write_text(part.stamp)
             # In a session of its own, so that Ctrl-C doesn't end the syncer before the sites.
             # The script inherits the lock, and holds it until it exits.
             process = subprocess.Popen(
-                ["bash", str(home / SCRIPT), *(["tied"] if is_tied else [])],
+                ["bash", str(part_folder / SCRIPT), *(["tied"] if is_tied else [])],
                 stdin=subprocess.PIPE if is_tied else subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
@@ -116,7 +119,7 @@ class Here(Engine):
                 pass_fds=[lock.fileno()],
                 start_new_session=True,
             )
-            (home / "pid").write_text(str(process.pid))
+            (part_folder / "pid").write_text(str(process.pid))
         if is_tied:
             self._tied[part.name] = process
         new_thread("reaper", process.wait, on_crash=log_crash).start()  # avoids a zombie
@@ -136,11 +139,13 @@ class Here(Engine):
     def fetch_raw_states(self) -> dict[str, PartState]:
         found = {}
         for script in self._parts_folder.glob(f"*/{SCRIPT}"):
-            home = script.parent
-            is_running = self._is_running(home.name)
-            end = "running" if is_running else _text_or_empty(home / "ended").strip()
-            stamp = _text_or_empty(home / "stamp")
-            found[home.name] = PartState.of_folder(stamp, end, _text_or_empty(home / STATE))
+            part_folder = script.parent
+            is_running = self._is_running(part_folder.name)
+            end = "running" if is_running else _text_or_empty(part_folder / "ended").strip()
+            stamp = _text_or_empty(part_folder / "stamp")
+            found[part_folder.name] = PartState.of_folder(
+                stamp, end, _text_or_empty(part_folder / STATE)
+            )
         return found
 
     def _is_running(self, name: str) -> bool:
@@ -156,13 +161,15 @@ class Here(Engine):
 
     def logs(self, name: str, num_lines: int) -> str:
         with suppress(FileNotFoundError), self.folder.log(name).open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES * num_lines))
+            size_bytes = file.seek(0, os.SEEK_END)
+            file.seek(max(0, size_bytes - TAIL_BYTES_PER_LINE * num_lines))
             return b"".join(file.readlines()[-num_lines:]).decode(errors="replace")
         return ""
 
     def stop(self, name: str) -> None:
         for signal_number in (signal.SIGTERM, signal.SIGKILL):
             if self._is_running(name):
+                # The part may have just exited, or its `pid` file may still be empty.
                 with suppress(ProcessLookupError, PermissionError, ValueError):
                     pid = int(_text_or_empty(self._parts_folder / name / "pid"))
                     os.killpg(pid, signal_number)
@@ -188,11 +195,11 @@ class Here(Engine):
                 self._close_tie(name)  # so that all sites leave at the same time
         for name in sorted(running, key=lambda name: name == SYNCER):
             self.stop(name)
-        for name in list(self._tied):
+        for name in list(self._tied):  # only those that had ended already are left
             self._close_tie(name)
 
     def remove(self, name: str) -> list[Leftover]:
-        delete_own(self._parts_folder / name, IN_PART)
+        delete_own(self._parts_folder / name, IN_PART)  # only the files that Atoll has written
         return []  # `RunFolder.delete` reports other files
 
     def fetch_syncer_json(self) -> bytes | None:

@@ -56,6 +56,7 @@ class Kubernetes(Engine):
         if not slash:  # k8s://CONTEXT
             context, namespace = self.target, ""
         self.context = context
+        """The cluster, as `kubectl` names it; empty for the current one."""
         self._manifests = Manifests(run)
         self._kubectl = ["kubectl"]
         if self.context:
@@ -75,6 +76,7 @@ class Kubernetes(Engine):
         return done.stdout
 
     def _get(self, *words: str) -> list[Manifest]:
+        """The objects that `kubectl get WORDS` lists."""
         found = json.loads(self._call("get", *words, "--output=json", "--request-timeout=10s"))
         return list(found["items"])
 
@@ -83,7 +85,7 @@ class Kubernetes(Engine):
         self._call("apply", "--server-side", "--force-conflicts", *words, "-f", "-", items=items)
 
     def render(self, part: Part) -> str:
-        script = {SCRIPT: part.to_files(None)[SCRIPT].decode()}
+        script = {SCRIPT: part.to_files(work=None)[SCRIPT].decode()}
         items = [
             *self._manifests.service_and_volume(part),
             self._manifests.of_kind("Secret", part, stringData=script),
@@ -92,9 +94,8 @@ class Kubernetes(Engine):
         return "".join(f"---\n{json.dumps(item, indent=2)}\n" for item in items)
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        self._get(
-            "jobs", self._manifests.selector(SYNCER)
-        )  # fails sooner if the cluster doesn't answer
+        # Only `_get` has a short timeout, so begin with it in case the cluster doesn't answer.
+        self._get("jobs", self._manifests.selector(SYNCER))
         for part in parts:
             if not part.table.image:
                 raise EngineError(f"{part.name} needs an image with Bash and Atoll: set `image`")
@@ -109,9 +110,8 @@ class Kubernetes(Engine):
         """Raise EngineError if a pod would wait forever for a volume or for GPUs."""
         settings = part.table  # the part's table in the run file
         needs_gpus_now = settings.num_gpus and not settings.autoscales
-        needs_default_class = part.is_syncer and not (
-            part.has_store or "volume" in settings.options
-        )
+        needs_volume = part.is_syncer and not part.has_store  # a store: a bucket or shared folder
+        needs_default_class = needs_volume and "volume" not in settings.options
         nodes = classes = None  # None skips the check
         with suppress(EngineError):  # many users may only see their own namespace
             if needs_gpus_now:
@@ -129,16 +129,16 @@ class Kubernetes(Engine):
     def prepare(self, part: Part, work: bytes | None) -> None:
         items = [
             *self._manifests.service_and_volume(part),
-            self._manifests.secret(part, "", part.to_files(None)),
+            self._manifests.secret(part, suffix="", files=part.to_files(work=None)),
         ]
-        if work is not None:
+        if work is not None:  # a Secret holds at most 1 MiB, so each chunk gets its own
             if len(work) > NUM_CHUNKS * CHUNK_BYTES:
                 raise EngineError(
                     f"the working folder has over {NUM_CHUNKS} MB when packed, too much for "
                     "Secrets: put large files into the image, and list them in .gitignore"
                 )
-            for number, at in enumerate(range(0, len(work), CHUNK_BYTES)):
-                chunk = {f"work-{number}": work[at : at + CHUNK_BYTES]}
+            for number, offset in enumerate(range(0, len(work), CHUNK_BYTES)):
+                chunk = {f"work-{number}": work[offset : offset + CHUNK_BYTES]}
                 items.append(self._manifests.secret(part, f"-{number}", chunk))
             # An earlier upload may have had more chunks, so delete all of them first.
             old = [f"{self._manifests.name(part.name)}-{number}" for number in range(NUM_CHUNKS)]
@@ -169,7 +169,10 @@ class Kubernetes(Engine):
         return found
 
     def _node_state(self, pods: Sequence[Manifest]) -> NodeState:
-        """The state of a Job's first node. It stays unknown if the user may not `kubectl exec`."""
+        """How the command is doing, from `state.json` in the Job's pod with rank 0.
+
+        It stays unknown if the user may not `kubectl exec`, or the pod is silent for `LOST_S`.
+        """
         for pod in pods:
             if pod["status"]["phase"] == "Running" and rank_of(pod) == 0 and not is_deleted(pod):
                 read = ["exec", pod["metadata"]["name"], "--", "cat", f"/atoll/part/{STATE}"]
@@ -195,6 +198,7 @@ class Kubernetes(Engine):
             call([*self._kubectl, *wait, *live], limit_s=None)
 
     def remove(self, name: str) -> list[Leftover]:
+        # With --force, this also removes the pods of dead nodes, which `stop` didn't wait for.
         self._call("delete", "pods", self._manifests.selector(name), "--force", "--grace-period=0")
         self._call(
             "delete", "secrets,persistentvolumeclaims,services", self._manifests.selector(name)
@@ -220,30 +224,38 @@ class Kubernetes(Engine):
 
     def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
         if not isinstance(site, Kubernetes) or site.context != self.context:
-            return super().route_to_syncer(port, site)
+            return super().route_to_syncer(port, site)  # raises: the Service is cluster-internal
         namespace = self._call("config", "view", "--minify", "--output=jsonpath={..namespace}")
         return Address(f"{self._manifests.name(SYNCER)}.{namespace or 'default'}.svc", port)
 
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:
-        local = free_port(port)
-        forward = ["port-forward", f"service/{self._manifests.name(SYNCER)}", f"{local}:{port}"]
+        local_port = free_port(port)  # the syncer's own port number, if that is free here
+        forward = [
+            "port-forward",
+            f"service/{self._manifests.name(SYNCER)}",
+            f"{local_port}:{port}",
+        ]
         with Forward([[*self._kubectl, *forward]]):
-            yield Address(LOOPBACK, local)
+            yield Address(LOOPBACK, local_port)
 
 
 def _check_gpus(part: Part, nodes: Sequence[Manifest]) -> None:
-    """Raise EngineError if the cluster's nodes could never fit all of the part's pods."""
+    """Raise EngineError if the cluster's nodes could never fit all of the part's pods.
+
+    The part has `settings.nodes` pods, each with `settings.num_gpus` GPUs. Pods may share a node:
+    one with 8 GPUs fits two pods that need 3 each.
+    """
     settings = part.table
-    kinds = [node["metadata"]["labels"].get(GPU_KIND, "") for node in nodes]
-    counts = [int(node["status"]["allocatable"].get(GPU, 0)) for node in nodes]
-    num_fitting = sum(
+    gpu_kinds = [node["metadata"]["labels"].get(GPU_KIND, "") for node in nodes]
+    gpu_counts = [int(node["status"]["allocatable"].get(GPU, 0)) for node in nodes]
+    num_fitting_pods = sum(
         count // settings.num_gpus
-        for kind, count in zip(kinds, counts, strict=True)
+        for kind, count in zip(gpu_kinds, gpu_counts, strict=True)
         if settings.gpu_kind in ("", kind)
     )
-    if num_fitting < settings.nodes:
-        offered = {f"{kind}:{n}".lstrip(":") for kind, n in zip(kinds, counts, strict=True)}
+    if num_fitting_pods < settings.nodes:
+        offered = {f"{kind}:{n}".lstrip(":") for kind, n in zip(gpu_kinds, gpu_counts, strict=True)}
         raise EngineError(
             f"{part.name} needs {settings.nodes} x gpus = {settings.gpus}, but the nodes have "
             f"{', '.join(sorted(offered))}: ask for less, or set autoscales = true"

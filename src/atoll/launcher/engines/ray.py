@@ -36,8 +36,12 @@ HEAD = "node:__internal_head__"
 CLIENT_PORT = 10001
 TINY_AMOUNT = 0.001
 """Requesting this much of a resource selects a node that has it, without using it up."""
-TRIES, ANSWER_S = 3, 45.0
-"""How often to try connecting to the head node, and how long to wait each time."""
+NUM_TRIES = 3
+"""How often to try connecting to the head node."""
+INIT_TIMEOUT_S = 45.0
+"""How long each of these tries waits for `ray.init`."""
+RESULT_TIMEOUT_S = 5 * CALL_S
+"""How long to wait for an actor or a task, which may first need time to start."""
 
 
 class Ray(Engine):
@@ -48,7 +52,7 @@ class Ray(Engine):
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
         host, _, port = self.target.partition(":")
-        self._host = "" if host == "auto" else host
+        self._head_host = "" if host == "auto" else host
         """The head node. Empty for ray://auto, where this machine is itself in the cluster."""
         self._port = port or str(CLIENT_PORT)
         self._context: Any = None
@@ -67,12 +71,12 @@ class Ray(Engine):
                 if self._context is None:
                     self._context = self._connect(ray)
                 # Entering a client's context selects its cluster: a run may use several clusters.
-                with self._context if self._host else nullcontext():
+                with self._context if self._head_host else nullcontext():
                     yield ray
         except EngineError:
             raise
         except (ray.exceptions.RayError, OSError, RuntimeError, ValueError, ImportError) as error:
-            self.close()
+            self.close()  # so that the next call connects again
             raise EngineError(
                 f"can't use the Ray cluster ({last_line(str(error))}): check its address and "
                 "token, and that it has the same versions of Python and Ray as this machine"
@@ -84,11 +88,11 @@ class Ray(Engine):
         ray.cloudpickle.register_pickle_by_value(ray_actors)
         ray.cloudpickle.register_pickle_by_value(threads)
         quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
-        if not self._host:
+        if not self._head_host:
             return ray.init("auto", namespace=f"atoll-{self.run}", **quiet)
         # With a wrong address, this fails much sooner than `ray.init` would.
-        socket.create_connection((self._host, int(self._port)), CONNECT_S).close()
-        address = f"ray://{self._host}:{self._port}"
+        socket.create_connection((self._head_host, int(self._port)), CONNECT_S).close()
+        address = f"ray://{self._head_host}:{self._port}"
         answers = queue.SimpleQueue[Any]()
 
         def connect() -> None:
@@ -97,14 +101,14 @@ class Ray(Engine):
 
         # Now and then the head fails to start its server for a client, which then hangs forever.
         # So each try runs in a thread that we can abandon.
-        for _ in range(TRIES):
+        for _ in range(NUM_TRIES):
             threads.new_thread("ray", connect, on_crash=answers.put).start()
             with suppress(queue.Empty):
-                answer = answers.get(timeout=ANSWER_S)
+                answer = answers.get(timeout=INIT_TIMEOUT_S)
                 if isinstance(answer, Exception):
                     raise answer
                 return answer
-        raise TimeoutError(f"{address} didn't answer within {TRIES * ANSWER_S:g} s")
+        raise TimeoutError(f"{address} didn't answer within {NUM_TRIES * INIT_TIMEOUT_S:g} s")
 
     def close(self) -> None:
         context, self._context = self._context, None
@@ -117,12 +121,16 @@ class Ray(Engine):
             if name not in ray.util.list_named_actors():
                 return None
             answer = getattr(ray.get_actor(name), method).remote(*arguments)
-            return ray.get(answer, timeout=5 * CALL_S)  # a new actor needs time to start
+            return ray.get(answer, timeout=RESULT_TIMEOUT_S)
 
     def _bundles(self, part: Part) -> list[dict[str, float]]:
-        """The bundles of the part's placement group: the resources for each of its nodes."""
+        """The bundles of the part's placement group: the resources for each of its nodes.
+
+        For 2 nodes with 8 GPUs each, that is `[{"CPU": 1.0, "GPU": 8}] * 2`. The user's `options`
+        add resources, or replace these amounts.
+        """
         settings = part.table  # the part's table in the run file
-        is_on_head = part.is_syncer and not part.has_store
+        is_on_head = part.is_syncer and not part.has_store  # no bucket or shared folder
         bundle = {HEAD: TINY_AMOUNT} if is_on_head else {"CPU": 1.0}
         if settings.num_gpus:
             bundle["GPU"] = settings.num_gpus
@@ -130,12 +138,12 @@ class Ray(Engine):
             bundle[f"accelerator_type:{settings.gpu_kind}"] = TINY_AMOUNT
         return [bundle | settings.options] * settings.nodes
 
-    def _nodes(self) -> list[Any]:
+    def _live_nodes(self) -> list[Any]:
         with self._ray() as ray:
             return [node for node in ray.nodes() if node["Alive"]]
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        nodes = [node["Resources"] for node in self._nodes()]
+        nodes = [node["Resources"] for node in self._live_nodes()]
         for part in parts:
             bundle = self._bundles(part)[0]
             if not all(type(amount) in (int, float) for amount in bundle.values()):
@@ -161,7 +169,7 @@ class Ray(Engine):
                     lifetime="detached",
                     num_cpus=0,
                     resources={HEAD: TINY_AMOUNT},
-                    max_concurrency=4,
+                    max_concurrency=4,  # so that it still answers while `stop` waits
                 )
                 actor.remote(self.run, part.name, STOP_S)
         self._call_actor(part.name, "prepare", part.to_files(work))
@@ -175,10 +183,11 @@ class Ray(Engine):
         found = {}
         for name in names:
             state = self._call_actor(name, "state")
-            if state:
-                phase, stamp, state_json = state  # see `PartActor.state`
-                why = "for free nodes" if phase == "waiting" else ""
-                found[name] = PartState(phase, stamp, why, node_state_in(state_json))
+            if state:  # None if the actor has been removed meanwhile
+                # The stamp identifies the part's configuration.
+                phase, stamp, state_json = state
+                waits_for = "for free nodes" if phase == "waiting" else ""
+                found[name] = PartState(phase, stamp, waits_for, node_state_in(state_json))
         return found
 
     def logs(self, name: str, num_lines: int) -> str:
@@ -189,18 +198,19 @@ class Ray(Engine):
 
     def remove(self, name: str) -> list[Leftover]:
         """Delete the part's files on every node, since it may have run on any. Kill its actor."""
-        nodes = self._nodes()
+        nodes = self._live_nodes()
         with self._ray() as ray:
             from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
             bash = ray.remote(ray_actors.run_bash)
+            # Bash code that deletes Atoll's own files, and lists the other files that are left.
             code = function_call("folders.sh", "select_part", self.run, name)
             code += function_call("deleting.sh", "delete_part_and_log", REMOTE_NAMES)
             left = []
             for node in nodes:  # one by one, because they may share a home folder
                 on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=True)
                 task = bash.options(num_cpus=0, scheduling_strategy=on_node).remote(code)
-                for folder, files in leftovers_in(ray.get(task, timeout=5 * CALL_S)):
+                for folder, files in leftovers_in(ray.get(task, timeout=RESULT_TIMEOUT_S)):
                     left.append(Leftover(f"{node['NodeManagerAddress']}:{folder}", files))
             with suppress(ValueError):  # the actor is gone already
                 ray.kill(ray.get_actor(name))
@@ -215,12 +225,12 @@ class Ray(Engine):
     def route_to_syncer(self, port: int, site: Engine) -> Address:
         # A site outside this cluster takes the user's address of the head node. Inside the cluster,
         # the head node may only be reachable at the address that Ray itself uses.
-        if self._host and site is not self:
-            return Address(self._host, port)
-        head = next(node for node in self._nodes() if HEAD in node["Resources"])
+        if self._head_host and site is not self:
+            return Address(self._head_host, port)
+        head = next(node for node in self._live_nodes() if HEAD in node["Resources"])
         return Address(head["NodeManagerAddress"], port)
 
     def reach(self, port: int) -> AbstractContextManager[Address]:
         return nullcontext(
-            Address(self._host, port) if self._host else self.route_to_syncer(port, self)
+            Address(self._head_host, port) if self._head_host else self.route_to_syncer(port, self)
         )

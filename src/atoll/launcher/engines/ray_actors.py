@@ -2,7 +2,13 @@
 
 A `PartActor` lives on the head node. It reserves the part's nodes as a placement group, and starts
 a `NodeActor` on each, which runs the part's `start.sh`. If a script fails or a node is lost, the
-`PartActor` starts over, with whichever nodes the cluster has by then.
+`PartActor` starts over, with whichever nodes the cluster has by then. Its phase is one of:
+
+    stopped   before `start`, after `stop`, or if the actor's thread has crashed
+    waiting   the placement group hasn't got its nodes for some seconds
+    running   from `start` on, unless it is waiting. This includes the pauses between restarts
+    over      the script has exited with `DONE`
+    failed    the script has exited with `NEEDS_USER`
 
 Atoll may not be installed on the cluster until the part's setup has run. So this module and
 `atoll.threads` are pickled by value. They must not import anything else from Atoll.
@@ -23,6 +29,7 @@ from atoll.threads import new_thread
 
 POLL_S = 1.0
 KEPT_LINES = 5000
+"""How many of the log's last lines a `PartActor` keeps."""
 MAX_READ_BYTES = 1 << 24
 """The most output that one poll reads from a node's log."""
 DONE, NEEDS_USER = 0, 2
@@ -102,15 +109,18 @@ class PartActor:
         self._stop_s = stop_s
         """How long the nodes get to exit after they were told to stop."""
         self._files: dict[str, bytes] = {}
-        self._lines: deque[str] = deque(maxlen=KEPT_LINES)
+        """The files to write on each node, such as `start.sh`, by name."""
+        self._log_lines: deque[str] = deque(maxlen=KEPT_LINES)
+        """The recent output of all nodes."""
         self._stopping = threading.Event()
+        """Set by `stop`, and cleared by the next `start`."""
         self._thread: threading.Thread | None = None
         """Runs `_keep_running`. It writes the phase and the node's state, which `state` reads."""
         self._phase = "stopped"
-        """One of "waiting", "running", "over", "failed" or "stopped", as in `PartState`."""
+        """One of the phases in the table above."""
         self._stamp = ""
         """Identifies the configuration that was started. The actor only stores it for `state`."""
-        self._node_state = ""
+        self._state_json = ""
         """The text of the first node's `state.json`, which says how its command is doing."""
 
     def prepare(self, files: dict[str, bytes]) -> None:
@@ -123,11 +133,11 @@ class PartActor:
 
     def state(self) -> tuple[str, str, str]:
         """The `phase` and `stamp` for a `PartState`, and the first node's `state.json`."""
-        return self._phase, self._stamp, self._node_state
+        return self._phase, self._stamp, self._state_json
 
     def logs(self, num_lines: int) -> str:
         """The end of the log."""
-        return "".join(list(self._lines)[-num_lines:])
+        return "".join(list(self._log_lines)[-num_lines:])
 
     def start(self, bundles: list[dict[str, float]], stamp: str) -> None:
         """Keep the part running, on a node for each bundle of resources."""
@@ -135,7 +145,7 @@ class PartActor:
             self._stopping.clear()
             self._phase = "running"
             self._stamp = stamp
-            self._node_state = ""
+            self._state_json = ""
             self._thread = new_thread(
                 "keep", lambda: self._keep_running(bundles), on_crash=self._crashed
             )
@@ -148,23 +158,23 @@ class PartActor:
             self._thread.join()
 
     def _crashed(self, error: Exception) -> None:
-        self._lines.append(f"atoll: can't keep {self._name} running: {error!r}\n")
+        self._log_lines.append(f"atoll: can't keep {self._name} running: {error!r}\n")
         self._phase = "stopped"
 
     def _keep_running(self, bundles: list[dict[str, float]]) -> None:
         """Reserve nodes and run the script, again and again, until it ends for good or `stop`."""
         import ray
 
-        code = None
+        code = None  # the script's last exit code
         while code not in (DONE, NEEDS_USER) and not self._stopping.wait(POLL_S):
-            group = ray.util.placement_group(bundles, "STRICT_SPREAD")
+            group = ray.util.placement_group(bundles, "STRICT_SPREAD")  # one bundle on each node
             try:
                 while not group.wait(5 * POLL_S) and not self._stopping.is_set():
                     self._phase = "waiting"
                 self._phase = "running"
                 code = None if self._stopping.is_set() else self._run_on(group, bundles)
             except ray.exceptions.RayError as error:
-                self._lines.append(f"atoll: a node is lost ({error}); starting again\n")
+                self._log_lines.append(f"atoll: a node is lost ({error}); starting again\n")
             finally:
                 ray.util.remove_placement_group(group)  # this also ends the NodeActors
         final_phases: dict[int | None, str] = {DONE: "over", NEEDS_USER: "failed"}
@@ -200,7 +210,7 @@ class PartActor:
         import ray
 
         codes: list[int | None] = [None]  # each node's exit code; None while it is running
-        until_s = float("inf")
+        until_s = float("inf")  # no deadline until the nodes are told to stop
         while None in codes and time.monotonic() < until_s:
             time.sleep(POLL_S)
             has_failed = any(code not in (None, DONE) for code in codes)
@@ -209,7 +219,7 @@ class PartActor:
                 until_s = min(until_s, time.monotonic() + self._stop_s)
             polls = ray.get([node.poll.remote(has_to_stop) for node in nodes])
             codes, outputs, states = map(list, zip(*polls, strict=True))
-            self._node_state = states[0]
+            self._state_json = states[0]
             for output in reversed(outputs):  # the first node's lines come last
-                self._lines.extend(output.splitlines(keepends=True))
+                self._log_lines.extend(output.splitlines(keepends=True))
         return NEEDS_USER if NEEDS_USER in codes else codes[0]

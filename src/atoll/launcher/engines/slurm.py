@@ -19,7 +19,7 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.engines.answers import folders_in
 from atoll.launcher.engines.calls import EngineError
-from atoll.launcher.engines.ssh import ShellEngine
+from atoll.launcher.engines.shell_engine import ShellEngine
 from atoll.launcher.node.part import Part, PartState, script_of
 from atoll.launcher.scripts import function_call, program
 

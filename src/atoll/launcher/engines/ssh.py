@@ -1,7 +1,7 @@
 """The SSH engine: runs each part of a run (the syncer or a site) on machines that `ssh` reaches.
 
 The machines need Linux and Bash, but no root, and no open port besides SSH: sites reach a syncer
-here through tunnels (`node/tunnel.py`). `ShellEngine` has what this engine shares with Slurm's.
+here through tunnels (`node/tunnel.py`). The base class, `ShellEngine`, uploads the parts' files.
 
 A part's processes have the part's folder in their environment. That is how they are found again,
 even if their parent was killed (`ssh.sh`). After a reboot, cron or systemd starts the part again
@@ -17,7 +17,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
-from shlex import join
 from tempfile import NamedTemporaryFile
 
 from atoll.common.protocol.addresses import Address, is_loopback
@@ -28,75 +27,16 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover, folders_in, host_keys_in, server_in
 from atoll.launcher.engines.calls import EngineError, call
 from atoll.launcher.engines.gpus import Gpus, share_gpus
-from atoll.launcher.engines.part_files import PartFiles
-from atoll.launcher.engines.shell import Shell
+from atoll.launcher.engines.shell_engine import ShellEngine
 from atoll.launcher.node.part import STOP_S, Part, PartState, SshTunnel
 from atoll.launcher.node.tunnel import (
-    CONNECT_S,
     SSH,
     WAIT_FOR_STDIN,
     Forward,
     authorized_line,
     forward_options,
-    heartbeat_command,
-    reverse_options,
 )
 from atoll.launcher.scripts import function_call, program
-
-
-class ShellEngine(Engine):
-    """Base of the SSH and Slurm engines, whose parts have folders on machines with a login."""
-
-    has_shell = True
-
-    def __init__(self, on: str, run: str, folder: RunFolder, logins: Sequence[str]) -> None:
-        super().__init__(on, run, folder)
-        self._shells = [Shell(login, run, folder) for login in logins]
-        """A shell on each machine, in the order of the nodes' ranks."""
-        self._first_shell = self._shells[0]
-        """The shell on the machine with rank 0. A syncer at this place runs there."""
-
-    def prepare(self, part: Part, work: bytes | None) -> None:
-        for shell in self._shells:
-            shell.prepare(part, work)
-
-    def probe(self, part: Part) -> None:
-        """Test the connection to the syncer. Slurm tests from the login node, to skip the queue."""
-        self._first_shell.run('bash "$part/start.sh" probe', part.name, is_slow=True)
-
-    def can_reach(self, tunnel: SshTunnel) -> bool:
-        # From this place, a private address may lead to a different machine, so compare host keys.
-        routes = [word for route in tunnel.routes for word in route]
-        output = self._first_shell.run(
-            function_call("ssh.sh", "scan_host_keys", CONNECT_S, *routes)
-        )
-        has_proxy = output.endswith("proxy\n")  # the scan can't test a route through a proxy
-        return has_proxy or bool(host_keys_in(output) & host_keys_in(tunnel.host_keys))
-
-    def forwards_from_sites(self, port: int) -> list[list[str]]:
-        remote = [shell for shell in self._shells if shell.ssh_args]
-        ssh = [*SSH, *reverse_options(port)]
-        return [[*ssh, *shell.ssh_args, heartbeat_command()] for shell in remote]
-
-    def copy_command(self, folder: str) -> str:
-        *port_option, login = self._first_shell.ssh_args or [""]  # such as -p 2222 me@box
-        if not login or len(self._shells) > 1:
-            return ""
-        scp_port = ["-P", port_option[1]] if port_option else []
-        return join(["scp", "-r", *scp_port, f"{login}:{folder}", "."])
-
-    def logs(self, name: str, num_lines: int) -> str:
-        code = function_call("folders.sh", "print_log", num_lines)
-        return "".join(shell.run(code, name) for shell in reversed(self._shells))
-
-    def files(self, name: str) -> list[PartFiles]:
-        return [PartFiles(shell, name) for shell in self._shells]
-
-    def remove(self, name: str) -> list[Leftover]:
-        return [left for shell in self._shells for left in shell.remove(name)]
-
-    def fetch_syncer_json(self) -> bytes | None:
-        return self._first_shell.read(function_call("folders.sh", "print_part_json"), SYNCER)
 
 
 class Ssh(ShellEngine):
@@ -135,9 +75,11 @@ class Ssh(ShellEngine):
         # The stamp identifies the part's configuration. It is saved in the part's folder, so that a
         # later `atoll up` can tell whether the running part is outdated.
         has_several_nodes = len(self._shells) > 1
-        master = self._server_host if has_several_nodes else ""
+        master_address = self._server_host if has_several_nodes else ""
         for rank, shell in enumerate(self._shells):
-            variables = [f"NODE_RANK={rank}", f"MASTER_ADDR={master}"] if has_several_nodes else []
+            variables = (
+                [f"NODE_RANK={rank}", f"MASTER_ADDR={master_address}"] if has_several_nodes else []
+            )
             at_boot = function_call("reboot.sh", "enable_start_at_boot", part.stamp, *variables)
             now = function_call("ssh.sh", "start_part", part.stamp, *variables)
             shell.run(at_boot + now, part.name)
@@ -162,7 +104,7 @@ class Ssh(ShellEngine):
 
     def remove(self, name: str) -> list[Leftover]:
         if name == SYNCER:
-            line_pattern = f" {self._key_comment}$".replace(".", r"\.")
+            line_pattern = f" {self._key_comment}$".replace(".", r"\.")  # a regular expression
             self._first_shell.run(function_call("ssh.sh", "revoke_keys", line_pattern))
         return super().remove(name)
 
@@ -198,13 +140,15 @@ class Ssh(ShellEngine):
         This logs in once, so that `ssh` records the key, and then searches the known-hosts files.
         """
         host, port = config["hostname"], config["port"]
+        # The name under which the known-hosts files list this machine.
         name = config.get("hostkeyalias") or (host if port == "22" else f"[{host}]:{port}")
         user_files = config.get("userknownhostsfile", "")
-        with NamedTemporaryFile() as new:
+        with NamedTemporaryFile() as new_file:
             # ssh adds a new key to the first file in this list. The user's own may be /dev/null.
-            option = f"-oUserKnownHostsFile={new.name} {user_files}"
+            option = f"-oUserKnownHostsFile={new_file.name} {user_files}"
             call([*SSH, option, *self._first_shell.ssh_args, "true"])
-            files = f"{new.name} {user_files} {config.get('globalknownhostsfile', '')}".split()
+            system_files = config.get("globalknownhostsfile", "")
+            files = f"{new_file.name} {user_files} {system_files}".split()
             searches = (
                 ["ssh-keygen", "-F", name, "-f", str(Path(file).expanduser())] for file in files
             )
@@ -223,13 +167,13 @@ class Ssh(ShellEngine):
             *SSH,
             *forward_options(local_port, port),
             *self._first_shell.ssh_args,
-            WAIT_FOR_STDIN,
+            WAIT_FOR_STDIN,  # the remote command, which keeps the connection open
         ]
 
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:
         # Prefer the syncer's own port number, so that commands such as `atoll remove` can use the
         # tunnel too. With ssh://localhost, the syncer itself listens on that port.
-        local = free_port() if is_loopback(self._server_host) else free_port(port)
-        with Forward([self.forward_to_syncer(local, port)]):
-            yield Address(LOOPBACK, local)
+        local_port = free_port() if is_loopback(self._server_host) else free_port(port)
+        with Forward([self.forward_to_syncer(local_port, port)]):
+            yield Address(LOOPBACK, local_port)

@@ -18,16 +18,14 @@ import json
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
 from torch import Tensor
 
 from atoll.common.protocol.model_files import BASE, ModelFiles
@@ -35,7 +33,9 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.new_folder import whole_folder
 from atoll.launcher.model.base_model import frozen_tensors
 from atoll.launcher.model.export_readme import how_to_load, readme_text
-from atoll.launcher.model.parameters import LazyTensors, MovedOnError, Parameters, parameters_at
+from atoll.launcher.model.parameters import LazyTensors, MovedOnError, Parameters
+from atoll.launcher.model.sources import parameters_at
+from atoll.launcher.model.weight_files import ShardWriter, write_json, write_weights
 from atoll.launcher.model.weight_formats import WeightFormat, choose_format
 
 SHARD_BYTES = 2 * 10**9
@@ -57,16 +57,20 @@ class Exported:
 
 
 def export_run(
-    run: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool = False
+    run_path: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool = False
 ) -> tuple[Parameters, Exported]:
-    """Read a run's model and write it to `out`. See `parameters_at` and `write_model`."""
+    """Read a run's model and write it to `out` with `write_model`.
+
+    `run_path` is the run's invite file, folder or bucket. With `snapshot`, this exports that older
+    model. With `fp32`, tensors aren't cast to the dtypes in which they were trained.
+    """
     for _ in range(NUM_RESTARTS):
-        parameters = parameters_at(run, snapshot, fp32)
+        parameters = parameters_at(run_path, snapshot, fp32)
         try:
             return parameters, write_model(out, parameters, base, partial)
         except MovedOnError:
             log.warning("the run has moved on during the export; starting with its newest model")
-    parameters = parameters_at(run, snapshot, fp32)
+    parameters = parameters_at(run_path, snapshot, fp32)  # the last try, which may raise
     return parameters, write_model(out, parameters, base, partial)
 
 
@@ -76,10 +80,12 @@ def write_model(
     """Write the model to the new folder `out`.
 
     `base` is the user's name or path for the base model; empty to use the name that a learner has
-    reported. With `partial`, frozen tensors are left out.
+    reported. With `partial`, frozen tensors are left out. The run only stores their digests, which
+    identify them in the base model.
     """
     torch.set_num_threads(1)  # while training runs, more threads would mostly wait for each other
-    files, frozen_digests = parameters.files, parameters.layout.frozen_digests
+    files = parameters.files  # the configuration and the tokenizer
+    frozen_digests = parameters.layout.frozen_digests
     base_name = base or files.base
     with whole_folder(out, "--out") as folder:
         weight_format = choose_format(files, bool(frozen_digests), base, partial)
@@ -101,7 +107,7 @@ def write_model(
             "base": base_name,
             "left_out_because_frozen": [] if is_whole else sorted(frozen_digests),
         }
-        _write_json(folder / "atoll.json", origin)
+        write_json(folder / "atoll.json", origin)
     return Exported(advice.loader, is_partial)
 
 
@@ -114,6 +120,7 @@ def write_verified(
     downloaded.
     """
     # Tensors are renamed on export, so they are matched by their digests instead of their names.
+    # This counts the digests of the tensors that were written, but not yet found in a file.
     unverified = Counter[bytes]()
 
     def read_and_hash(name: str) -> Tensor:
@@ -151,7 +158,7 @@ def _write_library_files(folder: Path, files: ModelFiles, base_name: str) -> Non
         (folder / "config.json").rename(folder / "base_config.json")
     if base_name:
         settings = json.loads(files.texts["adapter_config.json"])
-        _write_json(folder / "adapter_config.json", {**settings, BASE: base_name})
+        write_json(folder / "adapter_config.json", {**settings, BASE: base_name})
 
 
 def _write_tensors(
@@ -165,7 +172,7 @@ def _write_tensors(
     Only sentence-transformers has subfolders, for small layers such as `2_Dense`.
     """
     max_shard_bytes = math.inf if weight_format.is_adapter else SHARD_BYTES
-    main_weights = _ShardWriter(folder, weight_format.value, max_shard_bytes)
+    main_weights = ShardWriter(folder, weight_format.value, max_shard_bytes)
     by_subfolder: dict[str, dict[str, Tensor]] = {}
     for name_in_run, tensor in tensors:
         name = files.names.get(name_in_run, name_in_run)
@@ -183,7 +190,7 @@ def _write_tensors(
     layer_format = WeightFormat.PARTIAL if is_partial else WeightFormat.WHOLE
     for subfolder, layer in by_subfolder.items():
         (folder / subfolder).mkdir(exist_ok=True)
-        _write_weights(folder / subfolder / f"{layer_format.value}.safetensors", layer)
+        write_weights(folder / subfolder / f"{layer_format.value}.safetensors", layer)
 
 
 def _lora_metadata(files: ModelFiles, first_tensor: str) -> dict[str, str]:
@@ -192,70 +199,3 @@ def _lora_metadata(files: ModelFiles, first_tensor: str) -> dict[str, str]:
     settings = json.loads(files.texts["adapter_config.json"])
     named = {f"{component}.{key}": value for key, value in settings.items()}
     return {"lora_adapter_metadata": json.dumps(named)}
-
-
-class _ShardWriter:
-    """Writes weights as `STEM.safetensors`, or as several shards with an index, as transformers
-    does. Call `add` for each tensor, and then `finish`.
-    """
-
-    def __init__(self, folder: Path, stem: str, max_shard_bytes: float) -> None:
-        self._folder = folder
-        self._stem = stem
-        self._max_shard_bytes = max_shard_bytes
-        self._shard: dict[str, Tensor] = {}
-        """The tensors of the last shard, which isn't written yet."""
-        self._num_shards = 1
-        self._shard_bytes = 0
-        self._total_bytes = 0
-        self.shard_of_tensor: dict[str, int] = {}
-        """The number of each tensor's shard, counted from 1."""
-
-    def add(self, name: str, tensor: Tensor) -> None:
-        """Add a tensor. If it doesn't fit into the current shard, write that shard first."""
-        if self._shard and self._shard_bytes + tensor.nbytes > self._max_shard_bytes:
-            _write_weights(self._draft_path(self._num_shards), self._shard)
-            self._shard = {}
-            self._shard_bytes = 0
-            self._num_shards += 1
-        self._shard[name] = tensor.contiguous()
-        self.shard_of_tensor[name] = self._num_shards
-        self._shard_bytes += tensor.nbytes
-        self._total_bytes += tensor.nbytes
-
-    def finish(self, metadata: Mapping[str, str]) -> None:
-        """Write the last shard, with `metadata`, and the index if there are several shards."""
-        folder, stem, num_shards = self._folder, self._stem, self._num_shards
-        if num_shards == 1:
-            _write_weights(folder / f"{stem}.safetensors", self._shard, metadata)
-            return
-        _write_weights(self._draft_path(num_shards), self._shard, metadata)
-        file_names = {
-            number: f"{stem}-{number:05}-of-{num_shards:05}.safetensors"
-            for number in range(1, num_shards + 1)
-        }
-        for number, file_name in file_names.items():
-            self._draft_path(number).rename(folder / file_name)
-        weight_map = {name: file_names[number] for name, number in self.shard_of_tensor.items()}
-        index = {"metadata": {"total_size": self._total_bytes}, "weight_map": weight_map}
-        _write_json(folder / f"{stem}.safetensors.index.json", index)
-
-    def _draft_path(self, number: int) -> Path:
-        """A shard's path until `finish`. Its final name includes the number of shards."""
-        return self._folder / f"{number}.part"
-
-
-def _write_weights(
-    path: Path, tensors: dict[str, Tensor], metadata: Mapping[str, str] = {}
-) -> None:
-    try:
-        save_file(tensors, path, {"format": "pt", **metadata})
-    except SafetensorError as error:  # disk errors are wrapped in this
-        raise SettingsError(f"can't write the weights ({error}): use another --out") from error
-    # safetensors makes the file private. Use the umask instead, as the new folder did.
-    with suppress(OSError):  # network shares and mounted buckets may not allow chmod
-        path.chmod(path.parent.stat().st_mode & 0o666)
-
-
-def _write_json(path: Path, content: dict[str, Any]) -> None:
-    path.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")

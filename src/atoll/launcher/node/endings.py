@@ -13,6 +13,15 @@ joined the run exits with 0. So each training process reports a typed *outcome*
 Exit code 2 is `site.MISTAKE`: the user has to fix something. 75 is `site.TOLD_TO_STOP`. An
 *attempt* is one start of the command.
 
+Besides its outcome, a process reports these *events*, in order:
+
+    python     a Python interpreter has started
+    joining    the learner (Atoll's part of the process) is about to connect to the syncer
+    joined     the run has admitted it
+    stepped    it has taken its first step
+    trained    it has taken some steps, and merging has begun (or the syncer is unreachable)
+    left       it has left the run
+
 This module reads no clock and does no I/O, so simulated tests run the same decisions.
 """
 
@@ -110,7 +119,10 @@ class Attempt:
 
     @property
     def finished_steps(self) -> int | None:
-        """The number of steps, if the loop has ended by itself and that may end the run."""
+        """The number of steps, if the loop has ended by itself and that may end the run.
+
+        If that end was only inferred from the process exiting, the exit code has to confirm it.
+        """
         match self.outcome:
             case PartDone(ends_run=True) as done if done.is_certain or self.exit_code == 0:
                 return done.steps
@@ -131,7 +143,8 @@ class Attempt:
     @property
     def needed_s(self) -> float:
         """The most time that any process has asked for to leave the run after a stop signal."""
-        return max((float(event.text) for event in self.events if event.kind == "needs"), default=0)
+        requests_s = (float(event.text) for event in self.events if event.kind == "needs")
+        return max(requests_s, default=0)
 
     @property
     def ending(self) -> str:
@@ -146,7 +159,12 @@ class Attempt:
         return NO_TRAINING if self.has("python") else NO_PYTHON
 
     def as_failure(self, has_progressed: bool) -> FailedStart:
-        """Summarize this attempt for the restart rule (`restarts.py`)."""
+        """Summarize this attempt for the restart rule (`restarts.py`).
+
+        `has_progressed` says whether it has contributed to the run. An *outage* means that the run
+        was unreachable, and a *position* is the step at which the loop stopped. Two crashes at one
+        position end the restarts, so it is only passed on if the command itself has failed.
+        """
         outcome = self.outcome
         crash = outcome if isinstance(outcome, Crashed) else Crashed()
         has_error_code = (self.exit_code or 0) > 0 and self.exit_code != site.TOLD_TO_STOP
@@ -168,6 +186,7 @@ def after_attempt(
 ) -> ExitReason | FailedStart:
     """Return why the supervisor exits, or a `FailedStart` if the command may be restarted.
 
+    `audience` says how to word advice: for a user of `atoll up`, or of `atoll run`.
     `start_s` is the time that the command had for joining. It only appears in a message.
     """
     outcome, has_succeeded = attempt.outcome, attempt.exit_code == 0
@@ -201,7 +220,7 @@ def after_attempt(
 
 def _after_unfinished(attempt: Attempt, start_s: float) -> ExitReason | FailedStart:
     """The rest of `after_attempt`: no outcome settles the matter, so the exit code decides."""
-    if attempt.is_dismissed:  # its loop has hung, and a restart may help
+    if attempt.is_dismissed:  # `SentHome` was handled, so its loop has hung. A restart may help
         return attempt.as_failure(has_progressed=True)
     match attempt.exit_code:
         case None:  # the supervisor has stopped waiting for it
@@ -213,7 +232,8 @@ def _after_unfinished(attempt: Attempt, start_s: float) -> ExitReason | FailedSt
         case 0 if not attempt.has("joining"):
             why = f"the command {attempt.ending} without joining the run"
             return ExitReason(site.MISTAKE, f"{why}: {attempt.why_not_joining}")
-        case site.MISTAKE if not attempt.has("joining"):  # argparse has this code too
+        # Probably a wrong option, which a restart won't fix: argparse also exits with 2.
+        case site.MISTAKE if not attempt.has("joining"):
             why = f"the command {attempt.ending} without joining the run"
             return ExitReason(site.MISTAKE, why)
     return attempt.as_failure(has_progressed=attempt.has("trained"))
@@ -225,10 +245,10 @@ def after_failure(restarts: Restarts, failure: FailedStart, now_s: float) -> Exi
     With None, the supervisor starts the command again after `restarts.pause_s`.
     """
     restarts.failed(now_s, failure)
-    if restarts.repeated_position:
+    if restarts.repeated_position:  # it has crashed twice at the same step
         why = f"{failure.why}, for the second time at {restarts.repeated_position}"
         return ExitReason(site.MISTAKE, f"{why}: see its output above")
-    if restarts.exit_code is None:
+    if restarts.exit_code is None:  # it hasn't failed often enough to give up
         return None
     how_often = f"{restarts.num_failures} times in a row"
     why = f"{failure.why}, and has failed {how_often}: see its output above"

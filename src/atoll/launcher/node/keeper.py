@@ -54,12 +54,17 @@ PROBE_S = 5.0
 time for each of its routes.
 """
 MAX_COPY_NOTES = 5
-POLL_S, LOADING_POLL_S = 10.0, 2.0
-"""How often the watchdog polls the syncer. It polls more often while the site is still loading,
-because the syncer exits soon after the run's end.
+"""How many conflicts between uploaded files and the site's own are shown to the user."""
+POLL_S = 10.0
+"""The pause between the watchdog's polls of the syncer."""
+LOADING_POLL_S = 2.0
+"""The pause while the site is still loading, or merging hasn't begun. It is shorter, because the
+syncer exits soon after the run's end.
 """
 HEARD_FILE = "heard.json"
-"""Keeps `LastHeard` across restarts, in the site's checkpoint folder."""
+"""Keeps a summary of the run's last status (`LastHeard`) across restarts, in the site's checkpoint
+folder.
+"""
 
 log = logging.getLogger("atoll.run")
 
@@ -76,18 +81,20 @@ def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
     commands = _commands_for_tunnel(part, invite, local_port, node_folder)
     if commands:
         invite = replace(invite, addresses=(Address(LOOPBACK, local_port),))
+    # A relayed site reaches the syncer through the user's machine, which is one more SSH hop.
     num_ssh_routes = len(commands) + (1 if part.is_relayed else 0)
     probe_s = PROBE_S + 2 * CONNECT_S * num_ssh_routes
 
     with Forward(commands) if commands else nullcontext() as tunnel:
         node = _SiteNode(part, home, invite, only_probe)
         node.load_last_heard()
-        poll = node.wait_for_syncer(tunnel, probe_s)
-        if isinstance(poll, ExitReason):
-            return poll
+        poll_or_exit = node.wait_for_syncer(tunnel, probe_s)
+        if isinstance(poll_or_exit, ExitReason):
+            return poll_or_exit
+        poll = poll_or_exit
         if only_probe:
             return ExitReason(0, "the syncer answers")
-        if reason := why_not_start(part, poll):
+        if reason := why_not_start(part, poll):  # the run is over or suspended
             node.report_exit(reason)
             return reason
         log.info("the syncer answers")
@@ -99,8 +106,8 @@ def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
 
         reason = node.supervise_command(node_folder / "run.invite")
         node.report_exit(reason)
-        # Exit code 2 means that nobody restarts this site. If the run itself has told the site to
-        # exit, the syncer knows that already.
+        # After `MISTAKE` (exit code 2), nobody restarts this site. If the run itself has told the
+        # site to exit, the syncer knows that already.
         if reason.code == site.MISTAKE and not reason.is_sent_home:
             tell_given_up(invite, part.name)
         return reason
@@ -121,23 +128,31 @@ class _SiteNode:
     """The steps of `supervise_site`, and the state that they share."""
 
     def __init__(self, part: Part, home: Path, invite: Invite, only_probe: bool) -> None:
-        self._part, self._home, self._invite, self._only_probe = part, home, invite, only_probe
+        self._part = part
+        self._home = home
+        self._invite = invite
+        self._only_probe = only_probe
+        # A site on the user's own machine keeps its checkpoint in the run's folder.
         run_folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
         self._checkpoint = run_folder.of_learner(part.name)
+        """The folder with the site's copy of the model, and `HEARD_FILE`."""
         self._watcher = Watcher(invite)
-        self._report = StateFile(None if only_probe else home)
+        """Polls the syncer for the run's status."""
+        self._state_file = StateFile(None if only_probe else home)
+        """The part's `state.json`, which `atoll up` reads. A probe doesn't write it."""
 
     def load_last_heard(self) -> None:
         """Restore what the site knew about the run before a restart or a reboot."""
         with suppress(OSError, msgspec.DecodeError):
             saved = (self._checkpoint / HEARD_FILE).read_bytes()
-            self._report.update(heard=msgspec.json.decode(saved, type=LastHeard))
+            self._state_file.update(heard=msgspec.json.decode(saved, type=LastHeard))
 
     def wait_for_syncer(self, tunnel: Forward | None, probe_s: float) -> Poll | ExitReason:
         """Poll until the syncer answers, or the run is known to be over or suspended.
 
         After `probe_s` of silence, a probe fails. A real start warns, and goes on trying until
-        the part's `max_alone_s` has passed.
+        the part's `max_alone_s` has passed. If `ssh` has reported an error, the shorter `PROBE_S`
+        applies instead of `probe_s`.
         """
         while True:
             poll = self._watcher.poll()
@@ -151,9 +166,9 @@ class _SiteNode:
                     return ExitReason(site.PROBE_FAILED, why)
                 if is_alone(self._part, poll):
                     return ExitReason(site.MISTAKE, why)
-                if self._report.state.stage != "unreachable":
+                if self._state_file.state.stage != "unreachable":  # warn only once
                     log.warning("%s", why)
-                self._report.update(stage="unreachable", why=why)
+                self._state_file.update(stage="unreachable", why=why)
             time.sleep(0.5)
 
     def report_copy_notes(self) -> None:
@@ -161,37 +176,41 @@ class _SiteNode:
         with suppress(FileNotFoundError):
             text = (self._home / COPY_NOTES).read_text(errors="replace")
             notes = text.splitlines()[:MAX_COPY_NOTES]
-            self._report.update(warnings=tuple(f"this site {note}" for note in notes))
+            self._state_file.update(warnings=tuple(f"this site {note}" for note in notes))
 
     def report_exit(self, reason: ExitReason) -> None:
         """Leave the details of the exit in the state file, for `atoll up`."""
-        self._report.update(
+        self._state_file.update(
             is_sent_home=reason.is_sent_home, encoded_problem=reason.encoded_problem
         )
 
     def supervise_command(self, invite_file: Path) -> ExitReason:
         """Run the training command until it is over, or until the watchdog stops it."""
-        part, report, checkpoint = self._part, self._report, self._checkpoint
+        part, state_file, checkpoint = self._part, self._state_file, self._checkpoint
         replace_private(invite_file, text_of(self._invite))
         checkpoint.mkdir(parents=True, exist_ok=True)
-        # There is no limit for the start, because downloading a large model can take hours.
+        # This sets no time limit for joining, because downloading a large model can take hours.
         line = CommandLine(shlex.split(part.table.command))
         program = SiteProgram(line, self._invite, str(invite_file), part.name, checkpoint)
-        restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
-        watchdog_reasons: list[ExitReason] = []
+        may_move = CAN_MOVE in os.environ  # the engine could restart the site on another node
+        restarts = Restarts(may_move=may_move, healthy_s=part.healthy_s)
+        watchdog_reasons: list[ExitReason] = []  # the watchdog's thread adds at most one
 
         def run_watchdog() -> None:
-            watchdog_reasons.append(_await_reason_to_stop(part, self._watcher, report, checkpoint))
-            os.kill(os.getpid(), signal.SIGTERM)  # the supervisor then stops the command in order
+            watchdog_reasons.append(
+                _await_reason_to_stop(part, self._watcher, state_file, checkpoint)
+            )
+            os.kill(os.getpid(), signal.SIGTERM)  # the supervisor then stops the command cleanly
 
         new_thread("alone", run_watchdog, on_crash=exit_on_crash).start()
-        reason = Supervisor(program, restarts, report).run()
+        reason = Supervisor(program, restarts, state_file).run()
         return watchdog_reasons[0] if watchdog_reasons else reason
 
 
-def _save_last_heard(status: Status, report: StateFile, folder: Path) -> None:
+def _save_last_heard(status: Status, state_file: StateFile, checkpoint: Path) -> None:
     """Record the run's status, which `atoll up` needs if the syncer's machine is lost."""
-    if status.get("merging"):  # until then, the run doesn't know what kind of model it has
+    # "merging" is empty until the run knows what kind of model it has, and so how to merge.
+    if status.get("merging"):
         heard = LastHeard(
             progress=status["health"]["progress"],
             merges_as_new=status["merges_as_new"],
@@ -199,15 +218,16 @@ def _save_last_heard(status: Status, report: StateFile, folder: Path) -> None:
             has_whole_loops=status["has_whole_loops"],
             account=account_in(status),
         )
-        report.update(heard=heard)
+        state_file.update(heard=heard)
         with suppress(OSError):
-            write_whole(folder / HEARD_FILE, msgspec.json.encode(heard).decode())
+            write_whole(checkpoint / HEARD_FILE, msgspec.json.encode(heard).decode())
 
 
 def _await_reason_to_stop(
-    part: Part, watcher: Watcher, report: StateFile, folder: Path
+    part: Part, watcher: Watcher, state_file: StateFile, checkpoint: Path
 ) -> ExitReason:
     """Poll the syncer until there is a reason to stop the site, and return that reason."""
+    # `max_alone_s` is how long the site may go without the syncer; 0 means no limit.
     usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
     watchdog = Watchdog(part, time.monotonic())
     while True:
@@ -215,10 +235,10 @@ def _await_reason_to_stop(
             poll = watcher.poll()
         except (RefusedHereError, OtherRun) as error:
             return ExitReason(site.MISTAKE, str(error))
-        _save_last_heard(poll.status, report, folder)
-        if reason := watchdog.tick(poll, report.state, time.monotonic()):
+        _save_last_heard(poll.status, state_file, checkpoint)
+        if reason := watchdog.tick(poll, state_file.state, time.monotonic()):
             return reason
-        is_early = report.state.stage != "running" or not poll.status.get("merging")
+        is_early = state_file.state.stage != "running" or not poll.status.get("merging")
         time.sleep(min(LOADING_POLL_S, usual_pause_s) if is_early else usual_pause_s)
 
 

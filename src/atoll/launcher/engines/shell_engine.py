@@ -1,0 +1,85 @@
+"""The base of the SSH and Slurm engines, which log in to machines and run Bash code there.
+
+Each *part* of a run (the syncer or a site) has a folder on those machines. This class uploads,
+reads and removes these folders. Its subclasses start, poll and stop the parts.
+
+`function_call("folders.sh", "print_log", ...)` builds the Bash code that calls a function from one
+of the scripts in `launcher/scripts/`. `Shell.run(code, name)` then runs that code on one machine,
+with `$part` as the folder of the part with that name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from shlex import join
+
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import SYNCER
+from atoll.launcher.engines import Engine
+from atoll.launcher.engines.answers import Leftover, host_keys_in
+from atoll.launcher.engines.part_files import PartFiles
+from atoll.launcher.engines.shell import Shell
+from atoll.launcher.node.part import Part, SshTunnel
+from atoll.launcher.node.tunnel import (
+    CONNECT_S,
+    SSH,
+    heartbeat_command,
+    reverse_options,
+)
+from atoll.launcher.scripts import function_call
+
+
+class ShellEngine(Engine):
+    """Manages the parts' folders at `logins`, such as "me@box". `Engine` documents the methods."""
+
+    has_shell = True
+
+    def __init__(self, on: str, run: str, folder: RunFolder, logins: Sequence[str]) -> None:
+        super().__init__(on, run, folder)
+        self._shells = [Shell(login, run, folder) for login in logins]
+        """A shell on each machine, in the order of the nodes' ranks."""
+        self._first_shell = self._shells[0]
+        """The shell on the machine with rank 0. A syncer at this place runs there."""
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        for shell in self._shells:
+            shell.prepare(part, work)
+
+    def probe(self, part: Part) -> None:
+        """Test the connection to the syncer. Slurm tests from the login node, to skip the queue."""
+        self._first_shell.run('bash "$part/start.sh" probe', part.name, is_slow=True)
+
+    def can_reach(self, tunnel: SshTunnel) -> bool:
+        # From this place, a private address may lead to a different machine, so compare host keys.
+        hosts_and_ports = [word for route in tunnel.routes for word in route]
+        output = self._first_shell.run(
+            function_call("ssh.sh", "scan_host_keys", CONNECT_S, *hosts_and_ports)
+        )
+        has_proxy = output.endswith("proxy\n")  # the scan can't test a route through a proxy
+        return has_proxy or bool(host_keys_in(output) & host_keys_in(tunnel.host_keys))
+
+    def forwards_from_sites(self, port: int) -> list[list[str]]:
+        remote = [shell for shell in self._shells if shell.ssh_args]  # empty for this machine
+        ssh = [*SSH, *reverse_options(port)]
+        return [[*ssh, *shell.ssh_args, heartbeat_command()] for shell in remote]
+
+    def copy_command(self, folder: str) -> str:
+        *port_option, login = self._first_shell.ssh_args or [""]  # such as -p 2222 me@box
+        if not login or len(self._shells) > 1:  # the folder is local, or on several machines
+            return ""
+        scp_port = ["-P", port_option[1]] if port_option else []
+        return join(["scp", "-r", *scp_port, f"{login}:{folder}", "."])
+
+    def logs(self, name: str, num_lines: int) -> str:
+        code = function_call("folders.sh", "print_log", num_lines)
+        # The first node's log comes last, where the user sees it.
+        return "".join(shell.run(code, name) for shell in reversed(self._shells))
+
+    def files(self, name: str) -> list[PartFiles]:
+        return [PartFiles(shell, name) for shell in self._shells]
+
+    def remove(self, name: str) -> list[Leftover]:
+        return [left for shell in self._shells for left in shell.remove(name)]
+
+    def fetch_syncer_json(self) -> bytes | None:
+        return self._first_shell.read(function_call("folders.sh", "print_part_json"), SYNCER)
