@@ -382,7 +382,7 @@ class Site(LearnerNode):
             self.world.syncer.tell(ev.Finished(self.name, self.step))
         self._after(POLL_S, self._await_end)
 
-    def _step_s(self) -> float:
+    def _draw_step_s(self) -> float:
         jitter = 1 + self.spec.step_jitter * (2 * self.step_rng.random() - 1)
         return self._num_samples * self.machine.sample_s * jitter
 
@@ -428,7 +428,8 @@ class Site(LearnerNode):
     def _schedule_step(self) -> None:
         if self.stalled_until_s < FOR_EVER_S:
             self._after(
-                max(self._step_s(), self.stalled_until_s - self.world.clock.now_s), self._loop
+                max(self._draw_step_s(), self.stalled_until_s - self.world.clock.now_s),
+                self._finish_step,
             )
 
     def _end_loop(self) -> None:

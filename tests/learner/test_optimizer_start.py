@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Adagrad, AdamW, Optimizer
 
-from atoll.learner.scaled_steps import has_state
+from atoll.learner.optimizer_facts import has_state
 
 
 class Counting(SGD):

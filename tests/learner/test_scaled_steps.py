@@ -17,7 +17,8 @@ from torch.optim.lr_scheduler import ExponentialLR
 from atoll.core.job import Job
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_GAME, NEW_MODEL, REWARDS, UNCHECKED, Scaling
-from atoll.learner.scaled_steps import REWARM_STEPS, ScaledSteps, kind_of_training, rate_ceiling
+from atoll.learner.optimizer_facts import kind_of_training
+from atoll.learner.scaled_steps import REWARM_STEPS, ScaledSteps, rate_ceiling
 from atoll.tensors.layout import Layout
 from atoll.tensors.pieces import TensorSpec
 

@@ -36,12 +36,10 @@ from atoll.learner.distributed.setup import operations_for, saved_versions
 from atoll.learner.distributed.together import Together
 from atoll.learner.driver import LearnerDriver
 from atoll.learner.local_model import LocalModel
+from atoll.learner.membership import Membership
+from atoll.learner.optimizer_facts import kind_of_training
 from atoll.learner.pretrained import kind_of_start
-from atoll.learner.runtime import Membership
-from atoll.learner.scaled_steps import (
-    ScaledSteps,
-    kind_of_training,
-)
+from atoll.learner.scaled_steps import ScaledSteps
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.spot_checks import SpotChecks
 

@@ -59,16 +59,12 @@ from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.local_model import LocalModel, unwrapped
+from atoll.learner.optimizer_facts import has_state, with_optimizers
 from atoll.learner.optimizers import addresses_of
 from atoll.learner.pretrained import trained_norms, were_replaced
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.runtime import LearnerRuntime
-from atoll.learner.scaled_steps import (
-    REWARM_STEPS,
-    ScaledSteps,
-    has_state,
-    with_optimizers,
-)
+from atoll.learner.scaled_steps import REWARM_STEPS, ScaledSteps
 from atoll.learner.seeding import seed_process
 from atoll.learner.setup_check import check_setup_and_name, host_name
 from atoll.learner.site_options import SiteOptions, with_environment

@@ -9,35 +9,39 @@ ones, and reports to the driver (`driver.py`), the thread that talks to the sync
 for the network, the syncer, another learner or the GPU, until this site has no more data to train
 on.
 
-`site.tell_supervisor` and `site.report` inform the supervisor (`atoll run`), which decides
-whether to restart this process. *Version 0* is the run's initial model. A *lease* is a range of
-samples that the syncer has assigned to this site.
+The driver shares its state through a `Channel`. The *supervisor* (`atoll run`) decides whether to
+restart this process, from what `site.tell_supervisor` and `site.report` tell it. *Version 0* is the
+run's initial model. A *lease* is a range of samples that the syncer has assigned to this site.
+
+Several things can be over, and they usually happen in this order:
+
+    channel.progress.must_stop   this site has trained on all of its data. It may still get more
+    channel.progress.is_over     the run has ended, but its final model may still be on its way
+    channel.over                 the driver has stopped, for this reason (`why_over`). `has_ended`:
+                                 because the run has ended. `channel.failed`: because of an error
+    is_closed                    the learner is leaving the run, or has left it
 
 A loop can end in four ways, which all lead to `close`:
 
     the run is over           `step` installs the final model, and returns False
     a signal, as SIGTERM      `step` returns False, and `close` sends the remaining work
     the loop ends by itself   `close` sends the remaining work
-    an exception              `exit_block` or `_close_at_exit` leaves. `_limit_after` decides
+    an exception              `exit_block` or `_close_at_exit` leaves. `_send_limit_after` decides
                               whether the remaining work is safe to send
 """
 
 from __future__ import annotations
 
 import atexit
-import hashlib
 import logging
 import math
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Any, NoReturn, Protocol
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from atoll.common.links import forks
@@ -63,35 +67,30 @@ from atoll.core.scaling import scaled_learning_rate
 from atoll.core.workload.changes import HEADING, SiteChanges, lines_of
 from atoll.core.workload.order import EpochOrder
 from atoll.learner.channel import StepReport
+from atoll.learner.counters import Counters, ProgressEstimate
 from atoll.learner.data import (
     FIRST_LEASE_S,
-    DataGroup,
     SharedSamples,
 )
-from atoll.learner.device_scalars import DeviceScalars, Scalar, one_number
+from atoll.learner.device_scalars import Scalar, one_number
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.together import Together
 from atoll.learner.driver import ALONE
 from atoll.learner.errors import DriverDiedError, LearnerOverError, TrainingOver
 from atoll.learner.leave_signal import LeaveSignal
+from atoll.learner.membership import Membership
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.spot_checks import SpotChecks
 
-STEP_TIME_WEIGHT = 0.2
-"""Weight of the latest step in the moving average of the step time."""
 TRAINED_STEPS = 10
 """Steps after which the supervisor is told that training works. A site that crashes earlier will
 probably do so at every start (`launcher/node/restarts.py`).
 """
-RUNNING_TOTAL_STEPS = 6
-"""After this many steps we can tell whether the loop passes a running total as `tokens`."""
 PRINT_CHANGES_EVERY = 16
 """Steps between two checks for changes to print, such as a new learning-rate factor."""
-VERSION_0_POLL_S = 0.5
-VERSION_0_OUTAGE_S = 300.0
+INITIAL_MODEL_POLL_S = 0.5
+INITIAL_MODEL_OUTAGE_S = 300.0
 """A loop that has ended stops waiting for version 0 if the syncer is away for this long."""
-TOKENS = ""
-"""The key of the token count among a step's metrics. No metric has an empty name."""
 GOODBYE_S = 5.0
 """How long saying goodbye and closing the connections may take."""
 NOT_TRAINED = (
@@ -115,101 +114,49 @@ class Removable(Protocol):
         """Remove the hook."""
 
 
-@dataclass(slots=True)
-class Counters:
-    """This process's training counters. The latest steps' token counts may still be on the GPU."""
-
-    step: int = 0
-    tokens: int = 0
-    metrics: Mapping[str, Scalar] = field(default_factory=dict)
-    """Metrics for display: the latest loss and the values passed to `show`."""
-    step_s: float = 0.0
-    """The moving average of the step time."""
-    stepped_s: float = 0.0
-    """When the last step ended, shifted by the length of any pauses since; 0 before the first
-    step.
-    """
-    skipped: int = 0
-    """How many steps in a row the loop has reported with `applied=False`."""
-    merged: int = 0
-    """How much of the run's budget was merged when `progress` was last read."""
-    budget: int = 0
-    """The run's budget when `progress` was last read."""
-    progress: float = 0.0
-    """The last value of `progress`, which keeps it from decreasing."""
-
-
-@dataclass(frozen=True, slots=True)
-class Membership:
-    """The facts about a learner that stay fixed while it is in the run."""
-
-    name: str
-    run: str
-    terms: RunTerms
-    leave_s: float
-    data_group: DataGroup
-    """Which part of the learner's data this process trains on."""
-    plan: Plan | None
-    """The site's job with its assignment; None if the site has stated no job."""
-    rate_ceiling: float
-    """The highest learning rate to which `scaled` may raise the loop's; infinite if unlimited."""
-
-    def seed(self, use: str) -> int:
-        """Return a seed that is the same at every site. Each `use` gets a different one."""
-        text = f"{self.terms.seed}/{self.run}/{use}"
-        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
-
-    def own_seed(self, use: str) -> int:
-        """Like `seed`, but different in a run that continues an earlier one, so that a site doesn't
-        repeat the random numbers that it drew there.
-        """
-        done = self.terms.done_before
-        return self.seed(f"{use}/{done}" if done else use)
-
-
 class LearnerRuntime:
     """Counts the steps, exchanges fragments between steps, and leaves the run in an orderly way."""
 
     def __init__(
         self,
         processes: OneProcess | Together,
-        who: Membership,
+        membership: Membership,
         optimizers: Sequence[Optimizer],
-        spots: SpotChecks,
+        spot_checks: SpotChecks,
         hooks: Sequence[Removable],
     ):
         self._model = processes.operations.model
         self._processes = processes
         """Does the work at a boundary, in the same way for one process or several."""
         self._channel = processes.channel
-        """The driver's state: the run's `progress`, and whether and why the learner is `over`."""
-        self._who = who
-        self._spots = spots
+        """The driver's state. `cause` is the exception that has crashed it, which `check` raises.
+        `trouble` says why the syncer can't be reached right now.
+        """
+        self._membership = membership
+        self._spot_checks = spot_checks
+        """Checks that the model which Atoll merges is the model that the loop trains."""
         self._counters = Counters()
-        self._scalars = DeviceScalars()
-        """The token counts and metrics that are still on their way from the GPU."""
-        self._next_metrics: dict[str, Scalar] = {}
-        """Metrics to report with the next step."""
-        self._first_tokens: list[int] = []
-        """The token counts of the first steps, for `_refuse_running_total`."""
+        self._progress_estimate = ProgressEstimate()
         self._leased: SharedSamples | None = None
         """The source of this site's leased samples; None unless the loop reads leases
         (`data.py`).
         """
         self._refused_metrics: set[str] = set()
-        self._num_forks = forks.num_forks
-        """This differs from `forks.num_forks` in a forked child, such as a DataLoader's worker."""
+        """The metrics that `show` has already warned about."""
+        self._num_forks_at_join = forks.num_forks
         self._has_final_model = False
+        """Whether `should_continue` has installed the run's final model, or is doing so."""
         self._is_busy = False
         """True inside a `busy` block."""
         self._is_out_of_data = False
+        """Whether the loop has trained on all of its data, and the run has no more for it."""
         self._is_exiting = False
         """True if the exit handler closes the learner, because the script didn't."""
         self._is_in_boundary = False
         """True during a boundary, when a version may be only partly installed."""
-        self.name = who.name
+        self.name = membership.name
         """The learner's name in the run."""
-        self.data_group = who.data_group
+        self.data_group = membership.data_group
         """Which part of the site's data this process trains on."""
         self.notice = LeaveSignal()
         """`notice.is_given` says whether a signal has told this process to leave."""
@@ -233,6 +180,16 @@ class LearnerRuntime:
         self.received = Received()
         """Counts and checksums of the model's inputs. A `Site` updates this at each step."""
 
+    @property
+    def _is_forked_child(self) -> bool:
+        """Whether this is a fork of the process that joined, such as a DataLoader's worker."""
+        return forks.num_forks != self._num_forks_at_join
+
+    @property
+    def _has_driver(self) -> bool:
+        """Whether the driver runs in this process. Of a site's processes, only the first has it."""
+        return self._processes.driver is not None
+
     # ------------------------------------------------------------ the loop
 
     def step(self, *, tokens: Scalar, loss: Scalar | None = None, applied: bool = True) -> bool:
@@ -242,12 +199,12 @@ class LearnerRuntime:
         self._channel.check()
         if self.is_closed:
             raise LearnerOverError("this learner is closed: join again")
-        if forks.num_forks != self._num_forks:
+        if self._is_forked_child:
             raise LearnerOverError("this process was forked: call step() in the one that joined")
         self._counters.skipped = 0 if applied else self._counters.skipped + 1
         if applied:
             self._count_step(tokens, loss)
-            self._spots.stepped()
+            self._spot_checks.stepped()
             if self._counters.step % PRINT_CHANGES_EVERY == 1:
                 self._print_changes()
         self._is_in_boundary = True
@@ -256,36 +213,36 @@ class LearnerRuntime:
             self._wait_while_out_of_data()
         self._is_in_boundary = False
         self._await_final_model()
-        self._spots.note_weights()
+        self._spot_checks.note_weights()
         return self.should_continue()
 
     def _print_changes(self) -> None:
         """Print how Atoll changes this training, such as its batch size and learning rate. Each
         line is printed when it is new. This uses stderr, because trainers often hide the log.
         """
-        who = self._who
-        own = SiteChanges(who.plan, self._channel.progress, who.terms.protocol.M, self.received)
-        lines = lines_of({self.name: own})
+        num_sites = self.terms.protocol.M
+        changes = SiteChanges(
+            self._membership.plan, self._channel.progress, num_sites, self.received
+        )
+        lines = lines_of({self.name: changes})
         new = [f"atoll:   {line}" for line in lines if line not in self._printed_changes]
         self._printed_changes = lines
-        if new and self._processes.driver is not None:
+        if new and self._has_driver:
             print(f"atoll: {HEADING}:", *new, sep="\n", file=sys.stderr, flush=True)
 
     def show(self, **metrics: Scalar) -> None:
         """Queue metrics for the next step's report. Warns once about each one that can't be
         shown.
         """
-        known = {*self._counters.metrics, *self._next_metrics, "loss"}
         for given, value in metrics.items():
             name, number = metric_name(given), one_number(value)
             why = ""
             if number is None:
                 why = "it isn't a single number"
-            elif name not in known and len(known) >= MAX_METRICS:
+            elif not self._counters.has_room_for(name):
                 why = f"the limit of {MAX_METRICS} has been reached"
             else:
-                known.add(name)
-                self._next_metrics[name] = number
+                self._counters.queue_metric(name, number)
                 if self._has_final_model:  # no step follows, so give it to the supervisor
                     site.tell_supervisor("shown", f"{name}={float(number)}")
             if why and name not in self._refused_metrics:
@@ -297,7 +254,8 @@ class LearnerRuntime:
         the final model if the run has ended.
         """
         channel = self._channel
-        if channel.cause is None and channel.over is None:
+        is_driver_running = channel.cause is None and channel.over is None
+        if is_driver_running:
             return not self.is_closed and not self._processes.must_leave(self.notice.is_given)
         channel.check()
         if channel.failed and channel.over is not None:
@@ -324,27 +282,30 @@ class LearnerRuntime:
         """
         channel = self._channel
         began_s = time.monotonic()
-        self._add_arrived(self._scalars.wait_and_take())
+        self._counters.wait_for_device()
         self._is_out_of_data = True
-        self._processes.rest(
-            self._report(), lambda: not (channel.progress.must_stop and self.should_continue())
-        )
+
+        def is_wait_over() -> bool:
+            return not channel.progress.must_stop or not self.should_continue()
+
+        self._processes.rest(self._report(), is_wait_over)  # like `cross`, but again and again
         if not (channel.progress.must_stop or channel.progress.is_over):  # there is more data
             self._is_out_of_data = False
-            self._counters.stepped_s += time.monotonic() - began_s  # the wait isn't part of a step
+            waited_s = time.monotonic() - began_s
+            self._counters.last_step_at_s += waited_s  # the wait isn't part of a step
             self._processes.cross(self._report())
 
-    def _await_version_0(self) -> None:
+    def _await_initial_model(self) -> None:
         """If the loop has ended before version 0 is saved, wait: no work can be sent until then."""
         channel, processes = self._channel, self._processes
         if not channel.progress.has_begun:
             log.info("%s: waiting until the initial weights are saved (Ctrl-C to skip)", self.name)
         unreachable_s = 0.0  # counted in polls, so that all processes give up together
         while not (channel.progress.has_begun or channel.over or channel.cause):
-            if processes.must_leave(self.notice.is_given) or unreachable_s > VERSION_0_OUTAGE_S:
+            if processes.must_leave(self.notice.is_given) or unreachable_s > INITIAL_MODEL_OUTAGE_S:
                 return
-            processes.wait(self._report(), lambda: False, VERSION_0_POLL_S)
-            unreachable_s = unreachable_s + VERSION_0_POLL_S if channel.trouble else 0.0
+            processes.wait(self._report(), lambda: False, INITIAL_MODEL_POLL_S)
+            unreachable_s = unreachable_s + INITIAL_MODEL_POLL_S if channel.trouble else 0.0
 
     def _await_final_model(self) -> None:
         """If the run is over, wait for its final model and install it, or raise. A loop that kept
@@ -368,7 +329,7 @@ class LearnerRuntime:
             step=counters.step,
             tokens=counters.tokens if self.data_group.counts_tokens else 0,
             step_s=counters.step_s,
-            leaves_within_s=self._sending_s() if self.notice.is_given else math.inf,
+            leaves_within_s=self._send_limit_s() if self.notice.is_given else math.inf,
             metrics=counters.metrics,
             steps_ahead=0 if self._is_out_of_data else self._processes.steps_ahead,
             lease=self._leased.reader.lease if self._leased else 0,
@@ -376,80 +337,34 @@ class LearnerRuntime:
             received=self.received._replace(skipped=counters.skipped),
         )
 
-    def _sending_s(self) -> float:
-        """How long sending the remaining work may take. That work is up to one round's worth, and
-        may have to wait for the previous round's.
+    def _send_limit_s(self) -> float:
+        """How long sending the remaining work may take. That work is up to one round's worth (a
+        round merges every fragment once), and may have to wait for the previous round's.
         """
-        return self._who.leave_s + 2 * self._channel.progress.sync_interval * self._counters.step_s
+        steps_per_round = self._channel.progress.sync_interval
+        return self._membership.leave_s + 2 * steps_per_round * self._counters.step_s
 
-    def _leaving_s(self) -> float:
+    def _leave_limit_s(self) -> float:
         """How long leaving may take after a signal. Step times vary, so this allows for one extra
         step.
         """
         steps_s = (self._processes.steps_ahead + 1) * self._counters.step_s
-        return steps_s + self._sending_s() + GOODBYE_S
+        return steps_s + self._send_limit_s() + GOODBYE_S
 
     def _count_step(self, tokens: Scalar, loss: Scalar | None) -> None:
         """Count a step and update the step time. Tell the supervisor how far the loop has got."""
         counters = self._counters
-        now_s = time.monotonic()
-        if counters.stepped_s:
-            took_s = now_s - counters.stepped_s
-            known_s = counters.step_s or took_s
-            counters.step_s = known_s + STEP_TIME_WEIGHT * (took_s - known_s)
-        else:
+        is_first_step = not counters.last_step_at_s
+        counters.count_step()
+        if is_first_step:
             site.tell_supervisor("stepped")
-        counters.step += 1
         if not self._has_trained and counters.step >= TRAINED_STEPS:
             # It isn't this site's fault if nothing is merged because the syncer is away.
             is_work_settled = bool(self._channel.progress.settled)  # some is merged or dropped
             self._has_trained = is_work_settled or bool(self._channel.trouble)
             if self._has_trained:
                 site.tell_supervisor("trained")
-        counters.stepped_s = now_s
-        self._record_tokens_and_metrics(tokens, loss)
-
-    def _record_tokens_and_metrics(self, tokens: Scalar, loss: Scalar | None) -> None:
-        """Record a step's numbers now, or at a later step if any are still on the GPU."""
-        metrics, self._next_metrics = self._next_metrics, {}
-        if loss is not None:
-            metrics["loss"] = loss
-            if isinstance(loss, Tensor) and loss.requires_grad:
-                metrics["loss"] = loss.detach()  # don't keep the autograd graph alive
-        on_device = any(
-            isinstance(metric, Tensor) and not metric.is_cpu for metric in metrics.values()
-        )
-        are_earlier_steps_waiting = len(self._scalars) > 0
-        if type(tokens) is int and not on_device and not are_earlier_steps_waiting:
-            self._add_step(tokens, metrics)
-            return
-        self._scalars.give({TOKENS: tokens, **metrics})
-        self._add_arrived(self._scalars.take())
-
-    def _add_arrived(self, groups: Iterable[dict[str, float]]) -> None:
-        """Record the steps whose numbers have arrived from the GPU."""
-        for metrics in groups:
-            self._add_step(metrics.pop(TOKENS), metrics)
-
-    def _add_step(self, tokens: float, metrics: Mapping[str, Scalar]) -> None:
-        """Record one step's tokens and metrics. Raises ValueError for an implausible token
-        count.
-        """
-        tokens = round(tokens)
-        has_never_had_tokens = tokens == 0 and self._counters.tokens == 0
-        if tokens < 0 or has_never_had_tokens:
-            raise ValueError(
-                f"step(tokens={tokens}): a step without tokens can't be merged. Pass the total "
-                "token count across micro-batches, or applied=False for a skipped step. If you "
-                "pass a Trainer's num_input_tokens_seen, set include_num_input_tokens_seen. With "
-                "atoll.attach, pass the same model that the loop calls"
-            )
-        if len(self._first_tokens) < RUNNING_TOTAL_STEPS:
-            self._first_tokens.append(tokens)
-            _refuse_running_total(self._first_tokens)
-        self._counters.tokens += tokens
-        if metrics:  # make a new mapping, because the driver may be reading the old one
-            self._counters.metrics = {**self._counters.metrics, **metrics}
+        counters.record_tokens_and_metrics(tokens, loss)
 
     # ------------------------------------------------------------ data
 
@@ -463,7 +378,7 @@ class LearnerRuntime:
             return self._leased
         run_order = EpochOrder(num_samples, self.run_seed)
         samples = SharedSamples(self._channel, run_order, EpochOrder(num_samples, self.data_seed))
-        num_shared = self._who.terms.dataset_items  # 0 if the run file doesn't give a size
+        num_shared = self.terms.dataset_items  # 0 if the run file doesn't give a size
         if num_shared not in (0, num_samples):
             log.warning(OTHER_SIZE, num_shared, num_samples)
         elif self._channel.progress.lease_items:  # the size of a lease; 0 if there are no leases
@@ -478,10 +393,11 @@ class LearnerRuntime:
         """True if the run leases samples to this site because of its plan, but the loop hasn't
         drawn any. The loop then isn't reading the loader that it gave to Atoll.
         """
-        has_leases = self._channel.progress.lease_items and not self._who.terms.dataset_items
+        is_size_from_plan = not self.terms.dataset_items  # the run file gives no dataset size
+        has_leases = self._channel.progress.lease_items and is_size_from_plan
         is_drawing = self._leased is not None and self._leased.is_used
         # With several processes, only rank 0 may be reading the loader, so only check there.
-        return bool(has_leases) and not is_drawing and self._processes.driver is not None
+        return bool(has_leases) and not is_drawing and self._has_driver
 
     @property
     def repeated_items(self) -> int:
@@ -499,25 +415,26 @@ class LearnerRuntime:
     @contextmanager
     def busy(self, what: str) -> Iterator[None]:
         """Tell the syncer that the loop takes no steps during this block, and why."""
-        began_s, stepped_s = time.monotonic(), self._counters.stepped_s
-        self._tell(ev.Busy(what or "busy"))
+        began_s, last_step_at_s = time.monotonic(), self._counters.last_step_at_s
+        self._tell_driver(ev.Busy(what or "busy"))
         self._is_busy = True
         try:
             yield
         finally:
             self._is_busy = False
-            if stepped_s:  # don't count the pause as part of a step
-                self._counters.stepped_s = stepped_s + time.monotonic() - began_s
-            self._tell(ev.BusyOver())
+            if last_step_at_s:  # don't count the pause as part of a step
+                self._counters.last_step_at_s = last_step_at_s + time.monotonic() - began_s
+            self._tell_driver(ev.BusyOver())
 
     @contextmanager
     def merged(self, what: str = "evaluation") -> Iterator[None]:
         """Swap the merged weights into the model during this block. See `Learner.merged`."""
         operations = self._processes.operations
         run = self._channel.progress
-        # On slow links, a round takes more than the usual H steps. Until every fragment is merged
-        # once, keep this site's own weights, rather than evaluate the untrained version 0.
-        is_slow = not run.has_begun or run.sync_interval > self._who.terms.protocol.H
+        # On slow links, a round takes more steps than usual. Until every fragment is merged once,
+        # keep this site's own weights, rather than evaluate the untrained version 0.
+        usual_steps_per_round = self.terms.protocol.H
+        is_slow = not run.has_begun or run.sync_interval > usual_steps_per_round
         is_untrained = min(operations.versions) == 0 and not run.is_over
         with self.busy(what):
             operations.settle()  # wait until the host's copy has the installed versions
@@ -543,42 +460,34 @@ class LearnerRuntime:
     @property
     def misses_steps(self) -> bool:
         """Whether an unannounced pause has lasted long enough for the syncer to notice."""
-        patience_s = self._who.terms.protocol.busy_after_steps * self._counters.step_s
-        return not self._is_busy and time.monotonic() - self._counters.stepped_s >= patience_s
+        patience_s = self.terms.protocol.busy_after_steps * self._counters.step_s
+        return not self._is_busy and time.monotonic() - self._counters.last_step_at_s >= patience_s
 
     @property
     def progress(self) -> float:
         """The run's progress from 0 to 1, including this learner's latest steps. See
         `Learner.progress`.
         """
-        run, counters = self._channel.progress, self._counters
-        if run.budget > 0:
-            # Add the steps that the syncer hasn't counted yet to both the work and the budget, so
-            # that the result stays below 1: 600 of 1,000 steps and 50 more give 650 / 1,050.
-            own = max(0, counters.step - run.done_step) * run.step_share
-            share = (run.done + own) / (1 + own)
-            # Progress may only decrease after a rollback, or if the run was made longer.
-            may_decrease = run.merged < counters.merged or run.budget > counters.budget
-            counters.merged, counters.budget = run.merged, run.budget
-            counters.progress = share if may_decrease else max(counters.progress, share)
-        return counters.progress
+        return self._progress_estimate.update(self._channel.progress, self._counters.step)
 
     def read_assignment(self) -> Assignment:
         """Return this site's assignment, and record that the script has asked for it."""
         self.has_read_assignment = True
-        return (self._who.plan or Plan()).assignment
+        return (self._membership.plan or Plan()).assignment
 
     def scaled(self, rate: float, beta1: float = 0.9) -> tuple[float, float]:
         """Apply the run's current scaling to a learning rate and to Adam's beta1."""
         scaling = self._channel.progress.scaling
         limited = min(rate, scaling.learning_rate_limit)
-        scaled_rate = scaled_learning_rate(limited, scaling.rate_factor, self._who.rate_ceiling)
+        scaled_rate = scaled_learning_rate(
+            limited, scaling.rate_factor, self._membership.rate_ceiling
+        )
         return scaled_rate, beta1**scaling.momentum_power
 
     @property
     def terms(self) -> RunTerms:
         """The run's settings."""
-        return self._who.terms
+        return self._membership.terms
 
     @property
     def run_steps(self) -> int:
@@ -602,13 +511,14 @@ class LearnerRuntime:
         """Whether the script has changed the weights since the last step, such as by loading an
         EMA.
         """
-        return self._spots.were_weights_replaced()
+        return self._spot_checks.were_weights_replaced()
 
     @property
     def unmerged_share(self) -> float:
         """This learner's work that isn't merged yet, as a share of the run's length."""
         run = self._channel.progress
-        return max(0, self._counters.step - run.settled) * run.step_share
+        num_unmerged_steps = max(0, self._counters.step - run.settled)
+        return num_unmerged_steps * run.step_share
 
     @property
     def has_ended(self) -> bool:
@@ -646,12 +556,12 @@ class LearnerRuntime:
     @property
     def run_seed(self) -> int:
         """A seed that is the same at all sites."""
-        return self._who.seed("data")
+        return self._membership.seed("data")
 
     @property
     def data_seed(self) -> int:
         """A seed for shuffling your data. It differs between learners and changes on restart."""
-        return self._who.own_seed(f"{self.name}/{self.incarnation}")
+        return self._membership.own_seed(f"{self.name}/{self.incarnation}")
 
     # ------------------------------------------------------------ joining and leaving
 
@@ -661,7 +571,7 @@ class LearnerRuntime:
         """
         # If a loop ends without `close`, leave before the interpreter stops the threads.
         atexit.register(self._close_at_exit)
-        site.allow_for_leaving(self._leaving_s)
+        site.allow_for_leaving(self._leave_limit_s)
         self._processes.operations.start()
         if self._processes.driver is not None:
             self._processes.driver.start()
@@ -675,7 +585,7 @@ class LearnerRuntime:
             self._processes.install_final(self._report())
         return why
 
-    def _tell(self, event: object) -> None:
+    def _tell_driver(self, event: object) -> None:
         """Send an event to the driver, if it runs in this process."""
         if self._processes.driver is not None:
             self._processes.driver.tell(event)
@@ -692,11 +602,11 @@ class LearnerRuntime:
         `limit_s` is how long sending may take: None for as long as the link needs, and 0 to send
         nothing. Pass `is_done=False` if the run should expect this learner to come back.
         """
-        if self.is_closed or forks.num_forks != self._num_forks:
+        if self.is_closed or self._is_forked_child:
             return
-        if is_done and limit_s is None:
+        if is_done and limit_s is None:  # a normal end, with time to wait
             try:
-                self._await_version_0()
+                self._await_initial_model()
                 self._await_final_model()
             except BaseException:
                 self.close(limit_s=0.0, why=why, is_done=False)
@@ -710,49 +620,57 @@ class LearnerRuntime:
         self._leave(limit_s, why, is_done)
 
     def _leave(self, limit_s: float | None, why: str, is_done: bool) -> None:
-        """Send the remaining work if there is time, stop the threads, and release the model."""
+        """Send the remaining work if there is time, then shut down. The arguments are `close`'s."""
         processes = self._processes
         # In an orderly leave, all of the site's processes come here, so they can act together.
+        # With a `limit_s` of 0, this process may be the only one, as after an exception.
         is_orderly = limit_s is None or limit_s > 0
         if limit_s is None:
-            limit_s = self._sending_s()
+            limit_s = self._send_limit_s()
         if self.notice.is_given:
             why, is_done = f"it received {self.notice.name}", False
             log.info("%s: %s", self.name, why)
         try:
             if is_orderly and not self.why_over and self.were_weights_replaced:
                 log.warning(NOT_TRAINED, self.name)
-                self._tell(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
+                self._tell_driver(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
                 limit_s = 0.0
             if is_orderly:  # even if no time is left, because other processes are waiting
-                self._add_arrived(self._scalars.wait_and_take())
+                self._counters.wait_for_device()
                 processes.leave(self._report(), ev.LeaveAsked(why, limit_s, is_done))
             if is_done or is_orderly:
                 processes.say_goodbye()  # or the other processes take this exit for a crash
         finally:  # even after Ctrl-C
-            # If the driver is still running, make it leave now, even in the middle of an upload.
-            self._tell(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
-            processes.stop(GOODBYE_S, is_in_order=limit_s > 0)
-            self._model.before_writing()  # a GPU copy may still be reading the parameters
-            self._model.release()
-            if self.has_ended:
-                # `atoll down` uses the model's copy if the syncer's disk is lost.
-                processes.operations.saved.finish(keeps=site.is_under_up())
-            self.notice.forget()  # restore the script's own signal handlers
-            if self.has_ended:
-                site.report(RunEnded())
-            site.tell_supervisor("left")
-        if limit_s > 0:
+            self._shut_down(why, is_done=is_done, is_in_order=limit_s > 0)
+        if limit_s > 0:  # the work was meant to be sent, so raise if the driver has crashed
             self._channel.check()
 
-    def _report_end_of_loop(self, has_ended_itself: bool) -> None:
+    def _shut_down(self, why: str, *, is_done: bool, is_in_order: bool) -> None:
+        """Stop the threads, release the model, and tell the supervisor. Without `is_in_order`, a
+        site with several processes doesn't wait for the copies and installs that are in progress.
+        """
+        # If the driver is still running, make it leave now, even in the middle of an upload.
+        self._tell_driver(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
+        self._processes.stop(GOODBYE_S, is_in_order=is_in_order)
+        self._model.before_writing()  # a GPU copy may still be reading the parameters
+        self._model.release()
+        if self.has_ended:
+            # `atoll down` uses the model's copy if the syncer's disk is lost.
+            self._processes.operations.saved.finish(keeps=site.is_under_up())
+        self.notice.forget()  # restore the script's own signal handlers
+        if self.has_ended:
+            site.report(RunEnded())
+        site.tell_supervisor("left")
+
+    def _report_end_of_loop(self, has_loop_ended: bool) -> None:
         """Tell the supervisor how the loop ended, and where. It doesn't restart a training that has
         finished, or one that keeps failing at the same step.
         """
         error = sys.exception() or getattr(sys, "last_value", None)
         run = self._channel.progress
-        position = position_of(self._who.plan, self.num_steps, round(self.progress * run.budget))
-        if has_ended_itself:
+        run_step = round(self.progress * run.budget)
+        position = position_of(self._membership.plan, self.num_steps, run_step)
+        if has_loop_ended:
             # A script may catch an error and then exit. So the loop has only certainly finished if
             # the script itself called `close`.
             is_certain = error is None and not self._is_exiting
@@ -764,11 +682,14 @@ class LearnerRuntime:
             site.report(Crashed(position))
 
     def part_done(self, is_certain: bool = True, position: str = "") -> PartDone:
-        """Return the outcome to report to the supervisor when the loop has reached its own end."""
-        ends_run = site.is_under_up() or not self._who.terms.has_length
+        """Return the outcome to report to the supervisor when the loop has reached its own end.
+
+        Under `atoll up`, or if the run file gives no length, the run ends when its sites' loops do.
+        """
+        ends_run = site.is_under_up() or not self.terms.has_length
         return PartDone(self.num_steps, is_certain, ends_run, position)
 
-    def _limit_after(self, error: BaseException | None) -> float | None:
+    def _send_limit_after(self, error: BaseException | None) -> float | None:
         """The `limit_s` for `close` after `error` ended the loop.
 
         Returns 0 (send nothing more) if the remaining work may be corrupted or this learner's other
@@ -782,7 +703,7 @@ class LearnerRuntime:
         """The exit handler, for a script that ends without calling `close`."""
         self._is_exiting = True
         error = getattr(sys, "last_value", None)  # the uncaught exception, if there was one
-        self.close(self._limit_after(error), "the process is exiting", is_done=error is None)
+        self.close(self._send_limit_after(error), "the process is exiting", is_done=error is None)
 
     def exit_block(self, error: BaseException | None) -> bool:
         """Close at the end of the script's `with` block. Returns whether to suppress `error`."""
@@ -794,19 +715,5 @@ class LearnerRuntime:
             self._processes.say_goodbye()
         with suppress(DriverDiedError):  # the loop's own exception matters more
             why = f"its loop raised {type(error).__name__}"
-            self.close(self._limit_after(error), why, is_done=False)
+            self.close(self._send_limit_after(error), why, is_done=False)
         return False
-
-
-def _refuse_running_total(first_tokens: Sequence[int]) -> None:
-    """Raise if the token counts of the first steps look like a running total: 100, 200, 300, ...
-
-    A running total would end the run early, and the syncer can't detect it if all sites make the
-    same mistake.
-    """
-    grows = all(later - earlier > first_tokens[0] / 2 for earlier, later in pairwise(first_tokens))
-    if len(first_tokens) == RUNNING_TOTAL_STEPS and grows:
-        raise ValueError(
-            f"step(tokens=...) got {', '.join(map(str, first_tokens))} in its first steps: that "
-            "looks like a running total. Pass only this step's token count"
-        )

@@ -10,7 +10,7 @@ import sys
 import torch
 
 from atoll.common.protocol import site
-from atoll.learner.runtime import Membership
+from atoll.learner.membership import Membership
 
 
 def seed_process(membership: Membership, incarnation: int) -> None:

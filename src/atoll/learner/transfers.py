@@ -41,22 +41,22 @@ from atoll.learner.distributed.shard import NotFiniteError
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
 
-INITIAL_PAUSE_S = 1.0
+INITIAL_RETRY_S = 1.0
 """The pause before another attempt to upload version 0."""
 POLL_S = 0.2
+"""How often a thread that waits for a fragment's copy checks whether it is still needed."""
 
 log = logging.getLogger("atoll.learner")
 
 
 @dataclass(frozen=True, slots=True)
 class FetchedVersion:
-    """A version was downloaded and checked. `update` applies to `base`, or is a full copy if that
-    is None.
-    """
+    """A version of a fragment was downloaded and checked."""
 
     fragment: int
     update: Update
     base: Version | None = None
+    """The version to which `update` applies. None if it is a full copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +84,14 @@ class Transfers:
     ):
         self._operations = operations
         self._layout = operations.model.layout
-        self._tell = tell
+        self._tell_driver = tell
         self._stopped = threading.Event()
         self._partial_downloads: dict[int, _PartialDownload] = {}
         """For each fragment whose last download failed, where the next attempt can continue."""
         self.saved_fragments: frozenset[int] = frozenset()
         """The fragments whose version 0 the syncer has. The driver keeps this up to date."""
         self.transport = transport
+        """Moves the tiles. `up` and `down` are its worker threads for each direction."""
 
     def stop(self, limit_s: float) -> None:
         """Stop the threads."""
@@ -100,13 +101,13 @@ class Transfers:
     # ------------------------------------------------------------ pseudo-gradients
 
     def upload(self, pseudo_gradient: PseudoGradient, operation: CutOperation) -> None:
-        """Send a pseudo-gradient, once it is encoded. If its operation is withdrawn, stop at the
-        next tile.
+        """Send a pseudo-gradient, once `operation` has copied and encoded it. If the driver
+        withdraws the operation, stop at the next tile. A retry only sends the missing tiles.
         """
         is_retry = operation.was_sent
         operation.was_sent = True
         self.transport.up.submit(
-            lambda connection: self._tell(
+            lambda connection: self._tell_driver(
                 self._upload(connection, pseudo_gradient, operation, is_retry)
             )
         )
@@ -120,12 +121,12 @@ class Transfers:
     ) -> ev.Uploaded | ev.UploadFailed:
         """Send the tiles. After a `final` failure, the pseudo-gradient isn't sent again."""
         try:
-            payload = self.wait_for_tiles(operation)
+            files = self.wait_for_tiles(operation)
             upload = TileUpload(
                 self._layout,
                 pseudo_gradient.fragment,
                 pseudo_gradient,
-                lambda tile: payload[tile].body,
+                lambda tile: files[tile].body,
             )
             self.transport.upload(
                 connection, upload, lambda: not operation.withdrawn, again=is_retry
@@ -134,7 +135,7 @@ class Transfers:
             return ev.UploadFailed(
                 pseudo_gradient.id, f"not sent: {error}", final=True, code=NON_FINITE
             )
-        except ValueError as error:  # a garbled answer, not a broken model
+        except ValueError as error:  # the syncer's answer is garbled, so a retry may work
             return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", final=False)
         except RefusedError as error:
             return ev.UploadFailed(
@@ -172,15 +173,19 @@ class Transfers:
         may then equal version 0, and tiles that match its own values needn't be downloaded.
         """
         self.transport.down.submit(
-            lambda connection: self._tell(self._fetch(connection, order, base, may_have_initial))
+            lambda connection: self._tell_driver(
+                self._fetch(connection, order, base, may_have_initial)
+            )
         )
 
     def _fetch(
         self, connection: Connection, order: fx.Fetch, base: Version | None, may_have_initial: bool
     ) -> FetchedVersion | ev.FetchFailed:
+        """Download and check a version. A failure with `full` asks for a full copy next time."""
         fragment, version = order.fragment, order.version
 
         def own_files() -> Sequence[TileFile]:
+            """The model's own tiles, if they may replace a download. Copied only on demand."""
             if may_have_initial:
                 with suppress(NotFiniteError):
                     return self._copy_own_tiles(fragment)
@@ -189,10 +194,10 @@ class Transfers:
         partial = self._partial_downloads.pop(fragment, None)
         if partial is None or partial.base is not base:
             partial = _PartialDownload(base, tiles={})
-        received_before = self.transport.num_received
+        num_received_before = self.transport.num_received
         try:
             # This skips the tiles that are in `partial.tiles`, and adds each new tile there.
-            found = self.transport.fetch(
+            update = self.transport.fetch(
                 connection, self._layout, fragment, base, version, own_files, partial.tiles
             )
         except LinkError as error:
@@ -201,16 +206,16 @@ class Transfers:
             # a full copy next time, and don't count the received bytes as progress.
             is_refused = isinstance(error, RefusedError) and not error.retryable
             needs_full = is_refused or isinstance(error, BadCopyError)
-            has_progressed = not needs_full and self.transport.num_received > received_before
+            has_progressed = not needs_full and self.transport.num_received > num_received_before
             return ev.FetchFailed(
                 fragment, version, str(error), full=needs_full, has_progressed=has_progressed
             )
-        if found.version < version:
-            why = f"got version {found.version} instead of {version}"
+        if update.version < version:
+            why = f"got version {update.version} instead of {version}"
             return ev.FetchFailed(fragment, version, why, full=False)
-        if found.version == version and order.digest and found.digest != order.digest:
+        if update.version == version and order.digest and update.digest != order.digest:
             return ev.FetchFailed(fragment, version, "its digest is wrong", full=True)
-        return FetchedVersion(fragment, found, base)
+        return FetchedVersion(fragment, update, base)
 
     # ------------------------------------------------------------ version 0
 
@@ -218,7 +223,7 @@ class Transfers:
         """Start reading the weights that the script has loaded. If their digest equals that of
         version 0, the learner needn't download version 0.
         """
-        self.transport.down.submit(lambda _: self._tell(ev.OwnWeightsRead(self._read_own())))
+        self.transport.down.submit(lambda _: self._tell_driver(ev.OwnWeightsRead(self._read_own())))
 
     def _read_own(self) -> str:
         """Pass each fragment to the driver. Returns their digest, or "" if they are unusable."""
@@ -228,11 +233,12 @@ class Transfers:
                 files = self._copy_own_tiles(fragment)
             except (NotFiniteError, GivenUpError):
                 return ""
-            digests.append(version_digest("", [tile_digest(file.body) for file in files]))
+            tile_digests = [tile_digest(file.body) for file in files]
+            digests.append(version_digest(previous="", tiles=tile_digests))
             update = Update(
                 version=0, digest=digests[-1], tiles=[TileUpdate(full=file) for file in files]
             )
-            self._tell(OwnFragment(fragment, update))
+            self._tell_driver(OwnFragment(fragment, update))
         return digest_of_weights(digests)
 
     def upload_initial(self, fragments: Sequence[int], reads_installed: bool) -> None:
@@ -243,12 +249,12 @@ class Transfers:
         def upload(connection: Connection) -> None:
             try:
                 for fragment in fragments:
-                    with suppress(GivenUpError):  # another learner was faster
+                    with suppress(GivenUpError):  # another learner was faster, or we are stopping
                         self._upload_initial(connection, fragment, reads_installed)
             except LinkError as error:
-                self._tell(ev.InitialUploaded(why_not=str(error)))
+                self._tell_driver(ev.InitialUploaded(why_not=str(error)))
             else:
-                self._tell(ev.InitialUploaded())
+                self._tell_driver(ev.InitialUploaded())
 
         self.transport.up.submit(upload)
 
@@ -280,4 +286,4 @@ class Transfers:
                 if is_final(error):
                     raise
                 log.warning("can't send fragment %d of the initial weights: %s", fragment, error)
-                self._stopped.wait(INITIAL_PAUSE_S)
+                self._stopped.wait(INITIAL_RETRY_S)

@@ -1,8 +1,9 @@
 """Simulates a whole training job with default settings, at its real size and speed.
 
 `atoll plan` (`prediction.py`) and `benchmarks/jobs.py` use this to find out how long a run and its
-rounds take. There are no tensors, only their sizes. The cores are the real ones, so their decisions
-about rounds, links and the end of the run show in the result. No failures are injected.
+rounds take. There are no tensors, only their sizes. The syncer's and the learners' state machines
+are the real ones, so their decisions about rounds, links and the end of the run show in the result.
+No failures are injected.
 
 A *round* is one merge of every fragment of the model, and the *sync interval* is its length in
 steps. The syncer lengthens it for slow links, but doesn't wait for a site that is `too_slow`.
@@ -31,7 +32,9 @@ from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 ENOUGH_STEPS, ENOUGH_ROUNDS = 600, 3
-"""After this many steps and rounds, the sync interval has settled and we can extrapolate."""
+"""After this many steps of all sites together, and this many rounds, the sync interval has settled
+and we can extrapolate.
+"""
 MAX_EVENTS = 80_000
 """The limit on the events that are simulated before extrapolating. They take about five seconds."""
 
@@ -50,6 +53,7 @@ class TrainingJob:
     is_new: bool = False
     """Whether the model starts from random weights. Otherwise the job is a fine-tune."""
     dtype: Codec = "bf16"
+    """The format in which the initial weights are transferred."""
     merging_s: float = 0.0
     """How long the syncer needs to merge every fragment once."""
     storing_s: float = 0.0
@@ -58,7 +62,9 @@ class TrainingJob:
 
 
 class Trainers(Payload):
-    """The payload for sites that run the same config on the same data, each at its batch size."""
+    """Stands in for the training of sites that run the same config on the same data, each at its
+    batch size. The simulator asks a `Payload` whatever a real learner would read from its loop.
+    """
 
     def __init__(self, job: TrainingJob) -> None:
         super().__init__()
@@ -89,8 +95,8 @@ class Trainers(Payload):
 class PlayedJob:
     """A simulation of a `TrainingJob`. Call `play` or `play_enough`, then read the results.
 
-    `beat_s` lengthens the time between heartbeats, so that slow steps take fewer events to
-    simulate.
+    `beat_s` is the least time between two heartbeats of a site. With a long one, slow steps take
+    fewer events to simulate.
     """
 
     def __init__(self, job: TrainingJob, seed: int = 0, beat_s: float = 0.0) -> None:
@@ -120,8 +126,9 @@ class PlayedJob:
         state = self.world.syncer.core.state
         slowest_link = state.interval.link
         has_backlog = slowest_link is not None and slowest_link.is_catching_up
-        is_temporary = state.interval.is_awaiting or has_backlog
-        if is_temporary and self.interval.steps:
+        has_unmeasured_link = state.interval.is_awaiting
+        has_earlier_interval = bool(self.interval.steps)
+        if (has_unmeasured_link or has_backlog) and has_earlier_interval:
             return
         self.interval = state.interval
         open_round = state.fragments[event.pseudo_gradient.fragment].round
@@ -150,10 +157,11 @@ class PlayedJob:
         self._run_until_training(MAX_EVENTS)
         world.run_until(self._has_seen_enough, math.inf)
         if not self._is_ending():
-            tokens_s = sum(self._tokens_s(spec) for spec in self._counted_sites())
+            tokens_per_s = sum(self._tokens_per_s(spec) for spec in self._counted_sites())
             tokens_left = state.workload.length.total(world.run) - state.workload.progress
-            self.skipped_s = max(0.0, tokens_left) / tokens_s
+            self.skipped_s = max(0.0, tokens_left) / tokens_per_s
             world.syncer.tell(StopAsked("the rest is extrapolated"))
+        # The end of the run gets further events, so that it is simulated even after the limit.
         world.run_until(lambda: self._is_over() or world.counts.events > 2 * MAX_EVENTS, math.inf)
         return self
 
@@ -164,7 +172,8 @@ class PlayedJob:
         if state.phase != TRAINING or world.counts.events > MAX_EVENTS:
             return True
         num_steps = sum(node.step for node in world.learners.values())
-        has_enough_rounds = state.tally.merges >= ENOUGH_ROUNDS * world.settings.P
+        merges_per_round = world.settings.P  # the number of fragments
+        has_enough_rounds = state.tally.merges >= ENOUGH_ROUNDS * merges_per_round
         are_links_measured = not state.interval.is_awaiting
         return num_steps >= ENOUGH_STEPS and has_enough_rounds and are_links_measured
 
@@ -190,10 +199,10 @@ class PlayedJob:
         too_slow = self.world.syncer.core.state.interval.too_slow
         return [spec for spec in self.job.sites if spec.name not in too_slow]
 
-    def _tokens_s(self, spec: SiteSpec) -> float:
+    def _tokens_per_s(self, spec: SiteSpec) -> float:
         """A site's throughput in tokens per second, including its pauses."""
-        pauses_s = sum(for_s / steps for steps, for_s in spec.pauses)
-        return self.job.step_tokens[spec.name] / (spec.step_s + pauses_s)
+        pause_per_step_s = sum(pause_s / every_steps for every_steps, pause_s in spec.pauses)
+        return self.job.step_tokens[spec.name] / (spec.step_s + pause_per_step_s)
 
     def _is_over(self) -> bool:
         """Whether the run is over at all counted sites, ignoring those that never took a step."""
@@ -205,14 +214,16 @@ class PlayedJob:
 
 def _make_world(job: TrainingJob, payload: Payload, seed: int, beat_s: float) -> World:
     """Build a world with the default settings for a model of this size, in equal fragments."""
-    defaults = settings_from({"run": {"run": "job"}, "protocol": {"M": len(job.sites)}})
+    num_sites = len(job.sites)
+    defaults = settings_from({"run": {"run": "job"}, "protocol": {"M": num_sites}})
     protocol = defaults.protocol.for_model(job.params)
     # With rarer heartbeats, the syncer also has to tolerate a longer silence.
     slowdown = max(1.0, beat_s / protocol.beat_s)
     protocol = replace(
         protocol, beat_s=slowdown * protocol.beat_s, silence_s=slowdown * protocol.silence_s
     )
-    fragment_sizes = (math.ceil(job.params / protocol.P),) * protocol.P
+    num_fragments = protocol.P
+    fragment_sizes = (math.ceil(job.params / num_fragments),) * num_fragments
     up_codec = defaults.uplink
     down_codec = defaults.merge.downlink_codec
     run = replace(
@@ -229,8 +240,8 @@ def _make_world(job: TrainingJob, payload: Payload, seed: int, beat_s: float) ->
         sizes=body_sizes(fragment_sizes, up_codec, down_codec, initial=job.dtype),
         check=False,
         is_new_model=job.is_new,
-        busy_s=job.merging_s / protocol.P,
+        busy_s=job.merging_s / num_fragments,
         syncer_link=job.syncer_link,
-        storing_s=job.storing_s / protocol.P,
+        storing_s=job.storing_s / num_fragments,
     )
     return World(protocol, run, list(job.sites), conditions, payload)

@@ -9,6 +9,10 @@ There the loop carries out the core's orders: a *cut* copies a fragment to compu
 pseudo-gradient, and an *install* writes a merged version into the model. Each order first needs one
 of a few buffers. Uploads and downloads (`transfers.py`) run while the loop keeps training.
 
+    the core orders it ──► `queued` ── gets a buffer ──► `cuts` or `installs` ──► done at a boundary
+
+There is no real model. `world.payload` stands in for it, and is told of each step, cut and install.
+
 A site with several processes acts on everything one step later than a site with one. Its processes
 have to agree on orders, token counts and stopping, and they do so during the following step.
 """
@@ -33,6 +37,7 @@ if TYPE_CHECKING:
     from atoll.simulator.world import World
 
 RECONNECT_S = 0.5
+"""The least time between two attempts to reach the syncer."""
 IDLE_BOUNDARY_S = 0.001
 """The time between two boundaries while the loop takes no steps."""
 STEP_TIME_SMOOTHING = 0.2
@@ -45,6 +50,14 @@ SAMPLES_PER_STEP = 4
 
 class LearnerNode:
     """One simulated site. If its process is killed, a new one can start under the same name.
+
+        to simulate              call                        the loop     the driver
+        a crash                  `kill`, then `revive`       is gone      is gone
+        a paused process         `freeze`                    pauses       pauses
+        a hang                   `stall`                     pauses       runs
+        an announced pause       `evaluate`                  pauses       tells the syncer
+        a network outage         `cut_link`, `restore_link`  runs         tries to reconnect
+        a planned exit           `leave` or `finish`         ends         sends the last work
 
     `studies/chips/fleet.py` and some tests override methods of the training loop.
     """
@@ -59,16 +72,20 @@ class LearnerNode:
         self.process_number = 0
         """Counts the site's processes, so that a dead process's scheduled actions are dropped."""
         self.alive = False
+        """Whether the site's process exists. It may be frozen, or have left the run."""
         self.link_up = True
+        """False between `cut_link` and `restore_link`."""
         self.stalled_until_s = 0.0
+        """The training loop finishes no step before this time."""
         self.next_defect = ""
         """What is wrong with the next upload: "non_finite", "checksum", "size", or nothing."""
         self.boast = 1
         """The learner multiplies its token counts by this factor. An honest learner has 1."""
         self._reset_process()
         self.up = Lane()
-        """The queue of the site's uploads. `down` is the queue of its downloads."""
+        """The queue of the site's uploads."""
         self.down = Lane()
+        """The queue of the site's downloads."""
 
     # ------------------------------------------------------------ the process
 
@@ -77,12 +94,15 @@ class LearnerNode:
         self.core = LearnerCore(self.world.settings, self.name, self.world.run.layout)
         self.transfers = SimulatedTransfers(self, self._after)
         self.frozen = False
+        """Whether the whole process is paused, including its driver."""
         self.connection = 0
         """The number of the open connection to the syncer; 0 if there is none."""
         self.queued: list[fx.CutOrder | fx.InstallOrder] = []
-        """Orders that wait for a buffer. `cuts` and `installs` are ready for the next boundary."""
+        """Orders that wait for a buffer."""
         self.cuts: dict[int, fx.CutOrder] = {}
+        """The cuts that are ready for the next boundary, by fragment."""
         self.installs: dict[int, fx.InstallOrder] = {}
+        """The installs that are ready for the next boundary, by fragment."""
         self.has_stopped = False
         """Whether the loop takes no more steps. It still carries out orders."""
         self._has_agreed_to_stop = False
@@ -92,14 +112,17 @@ class LearnerNode:
         """The token count that all of the site's processes know. It can lag a step behind `tokens`.
         """
         self.step = 0
+        """How many steps this process has finished."""
         self.tokens = 0
+        """The tokens that it claims for these steps."""
         self.step_s = 0.0
         """The loop's smoothed estimate of its step time; 0 until it has one."""
-        self.waiting: list[Callable[[], None]] = []
+        self._deferred: list[Callable[[], None]] = []
         """Actions that became due while the process was frozen."""
         self.over_code = ""
         """The reason code with which the core ended; empty while it takes part."""
         self.leases = LeaseReader()
+        """Tracks how far the loop has read the blocks of the dataset that it was given."""
         self.repeats = 0
         """How many samples the loop has repeated because it had too few leased samples."""
 
@@ -140,8 +163,8 @@ class LearnerNode:
         def thaw() -> None:
             if self.process_number == number and self.alive:
                 self.frozen = False
-                waiting, self.waiting = self.waiting, []
-                for action in waiting:
+                deferred, self._deferred = self._deferred, []
+                for action in deferred:
                     action()
 
         self.world.clock.after(for_s, thaw)
@@ -193,7 +216,7 @@ class LearnerNode:
         def run() -> None:
             if self.alive and self.process_number == number:
                 if self.frozen:
-                    self.waiting.append(run)
+                    self._deferred.append(run)
                 else:
                     action()
 
@@ -206,11 +229,11 @@ class LearnerNode:
         if not self.alive:
             return
         if self.frozen:
-            self.waiting.append(lambda: self.tell(event))
+            self._deferred.append(lambda: self.tell(event))
             return
         for effect in self.world.handle(self.name, self.core, event):
             self._carry_out(effect)
-        self.world.set_timer(self)
+        self.world.set_timer(self)  # for the core's next deadline
         if self.has_stopped and not self._must_stop and self.core.state.phase == TRAINING:
             # The loop had stopped at the run's end, but the run has been made longer since.
             self.has_stopped = False
@@ -254,15 +277,15 @@ class LearnerNode:
                 # Stay connected for a round trip, so that the last messages can arrive.
                 goodbye_s = 2 * link.delay_s + link.jitter_s
                 self._after(goodbye_s, lambda: self.disconnect("left", learner_notices=False))
-            case _:
+            case _:  # the other effects need no action in a simulation
                 pass
 
     # ------------------------------------------------------------ the training loop
 
     def _schedule_step(self) -> None:
-        self._after(self._step_s(), self._loop)
+        self._after(self._draw_step_s(), self._finish_step)
 
-    def _step_s(self) -> float:
+    def _draw_step_s(self) -> float:
         """Draw the duration of the next step."""
         jitter = 1 + self.spec.step_jitter * (2 * self.step_rng.random() - 1)
         return self.spec.step_s * jitter
@@ -285,22 +308,23 @@ class LearnerNode:
         """Whether the loop isn't training, so that orders needn't wait for the end of a step."""
         return self.has_stopped or self.core.state.phase != TRAINING
 
-    def _loop(self) -> None:
+    def _finish_step(self) -> None:
         """Finish one optimizer step and schedule the next. A stalled loop tries again later."""
         if self._is_idle:
             return
         if self.world.clock.now_s < self.stalled_until_s:
             self._schedule_step()
             return
-        self._agreed_tokens = self.tokens
+        self._agreed_tokens = self.tokens  # during this step, the earlier ones were agreed
         self.tokens += self._train()
         self.step += 1
         self._time_step()
         self._use_data()
+        # Several processes stop one step after they have heard that they must.
         is_last_step = self._must_stop if self._is_one_process else self._has_agreed_to_stop
         self._has_agreed_to_stop = self._must_stop
         self._boundary(has_stepped=True)
-        pause_s = sum(for_s for steps, for_s in self.spec.pauses if self.step % steps == 0)
+        pause_s = sum(for_s for every, for_s in self.spec.pauses if self.step % every == 0)
         if is_last_step:
             self.has_stopped = True
             self._boundary()  # tell the core that no more steps will come

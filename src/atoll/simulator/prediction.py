@@ -20,23 +20,28 @@ from atoll.core.placeholders import division_of
 from atoll.core.quality import LAST_ROUND, Extent
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings
 from atoll.simulator import costs
+from atoll.simulator.bucket_requests import hourly_request_cost
 from atoll.simulator.jobs import PlayedJob, TrainingJob
 from atoll.simulator.network import Link, SiteSpec
-from atoll.simulator.prediction_input import Bucket, PredictedSite, Setup
+from atoll.simulator.prediction_input import PredictedSite, Setup
 from atoll.simulator.round_traffic import HOUR_S, MEGABIT_BYTES, link_s
 from atoll.simulator.syncer_load import FULL_BYTES, SyncerLoad
 from atoll.syncer.settings import settings_from
 from atoll.tensors.settings import BITS, codec_of
 
-BUCKET_MESSAGE_S = 1.0
-"""The minimum time between two messages that a learner writes to a bucket."""
-BUCKET_POLL_S = 0.5
-"""The time between two polls of a bucket for new messages."""
-
 
 @dataclass(frozen=True, slots=True)
 class Prediction(SyncerLoad):
-    """The result of `predict`. It inherits `setup`, the round length `H`, and `round_s`."""
+    """The result of `predict`.
+
+    Its formulas use these inherited values:
+
+        setup     the model, the sites and the syncer
+        P         the number of fragments
+        H         the steps per round. The first rounds are shorter, and begin with `first_H`
+        step_s    the step time of the fastest site, which sets the pace of the rounds
+        round_s   the duration of a round, `H * step_s`
+    """
 
     played_s: float = 0.0
     """How long the run takes without interruptions."""
@@ -68,7 +73,9 @@ class Prediction(SyncerLoad):
 
     def coding_s(self, site: PredictedSite) -> float:
         """How long each process of a site needs to encode and decode its share in a round."""
-        return (costs.LEARNER_S - costs.FIRST_PROCESS_S) * self.setup.params / site.num_processes
+        # The first process does some of the work alone. All processes share the rest.
+        shared_s_per_param = costs.LEARNER_S - costs.FIRST_PROCESS_S
+        return shared_s_per_param * self.setup.params / site.num_processes
 
     @property
     def learner_s(self) -> float:
@@ -78,7 +85,8 @@ class Prediction(SyncerLoad):
     @property
     def learner_cores(self) -> float:
         """How many of a learner's cores Atoll keeps busy in the first rounds."""
-        return costs.LEARNER_S * self.setup.params / self.at_first.round_s
+        cpu_s_per_round = costs.LEARNER_S * self.setup.params
+        return cpu_s_per_round / self.at_first.round_s
 
     # ------------------------------------------------------------ the whole run
 
@@ -86,7 +94,7 @@ class Prediction(SyncerLoad):
         """The fraction of a site's time that goes into steps that are merged.
 
         An interruption costs the downtime, the time to download the model, and half a round of lost
-        work.
+        work. If that is 900 s, and happens once in two hours, the result is 1 / 1.125 = 0.89.
         """
         lost_s = site.return_s + self.join_s(site) + self.H * site.step_s / 2
         return 1 / (1 + site.interruptions_per_hour / HOUR_S * lost_s)
@@ -125,7 +133,8 @@ class Prediction(SyncerLoad):
         tokens = setup.steps * largest_batch if setup.steps else setup.all_tokens
         training_s = tokens / sum(site.tokens_s for site in sites)
         steps = round(fmean(training_s / site.step_s for site in sites))
-        rounds = self._rounds_within(round(training_s / self.step_s)) + LAST_ROUND
+        fastest_steps = round(training_s / self.step_s)
+        rounds = self._rounds_within(fastest_steps) + LAST_ROUND  # one more ends the run
         return Extent(
             is_new_model=not setup.pretrained, num_sites=len(sites), steps=steps, rounds=rounds
         )
@@ -134,14 +143,15 @@ class Prediction(SyncerLoad):
         """The hourly cost once the rounds have their full length, by category."""
         setup = self.setup
         sites = setup.sites
+        # Gigabytes per hour: first of one site, then of the syncer.
         up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
         sent_gb, received_gb = (HOUR_S * rate / 1e9 for rate in self.syncer_bytes_s)
         egress = sum(up_gb * site.egress_per_gb for site in sites)
         egress += sent_gb * setup.syncer.egress_per_gb
         requests = 0.0
-        if setup.bucket is not None:
+        if setup.bucket is not None:  # all downloads then come from the bucket
             egress += (len(sites) * down_gb + received_gb) * setup.bucket.egress_per_gb
-            requests = self._request_cost(setup.bucket)
+            requests = hourly_request_cost(self, setup.bucket)
         return {
             "computing": sum(site.price_per_hour for site in sites),
             "syncer": setup.syncer.price_per_hour,
@@ -153,31 +163,8 @@ class Prediction(SyncerLoad):
     def cost(self) -> dict[str, float]:
         """The cost of the whole run, by category."""
         totals = {name: self.hours * price for name, price in self.hourly().items()}
+        # Shorter rounds at the start mean more traffic per hour than `hourly` assumes.
         return totals | {"egress": self._traffic_factor * totals["egress"]}
-
-    def _request_cost(self, bucket: Bucket) -> float:
-        """The hourly cost of requests to the bucket. All counts below are per hour."""
-        num_sites = len(self.setup.sites)
-        merges = HOUR_S * self.P / self.round_s
-        tiles = merges * self.fragment_tiles  # each tile (a piece of a fragment) is one file
-        polls = HOUR_S / BUCKET_POLL_S
-        step_reports = sum(HOUR_S / max(BUCKET_MESSAGE_S, site.step_s) for site in self.setup.sites)
-        writes = (
-            step_reports
-            # For each merge and site: the syncer's request, the site's commit, and the new version.
-            + 3 * merges * num_sites
-            + max(HOUR_S, merges)  # the syncer's other writes: one per second or per merge
-            + polls  # the syncer polls with list requests, which cost as much as writes
-            + (num_sites + 1) * tiles  # each site's pseudo-gradient, and the merged result
-        )
-        reads = (
-            (polls + merges) * num_sites  # the sites read the syncer's messages
-            + step_reports
-            # The syncer reads each pseudo-gradient. Each site reads the merged result, and so does
-            # the syncer for its next snapshot.
-            + (2 * num_sites + 1) * tiles
-        )
-        return (writes * bucket.per_million_writes + reads * bucket.per_million_reads) / 1e6
 
     # ------------------------------------------------------------ data-parallel, for comparison
 
@@ -289,9 +276,10 @@ def _simulate(setup: Setup) -> Prediction:
     shortest = _with_shortest_rounds(setup)
     played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
     interval = played.interval  # the round length and the codecs that the syncer chose
-    # However fast the links are, the sites need `serving_s` to handle each fragment.
-    shortest_round_s = shortest.P * played.world.syncer.core.state.serving_s
-    needed_steps = max(interval.steps, round(shortest_round_s / shortest.step_s))
+    # However fast the links are, the sites need some time to handle each fragment.
+    min_fragment_s = played.world.syncer.core.state.serving_s
+    shortest_round_s = shortest.P * min_fragment_s
+    min_round_steps = max(interval.steps, round(shortest_round_s / shortest.step_s))
     # The run doesn't wait for a site whose link is too slow, so the estimates leave it out.
     counted = tuple(site for site in setup.sites if site.name not in interval.too_slow)
     uplinks = [codec_of(interval.up_coding(site.name), shortest.uplink) for site in counted]
@@ -300,8 +288,8 @@ def _simulate(setup: Setup) -> Prediction:
         uplink=max(uplinks, key=lambda codec: BITS[codec]),
         downlink=codec_of(interval.down_coding, shortest.downlink),
         setup=replace(setup, sites=counted),
-        H=max(shortest.H, needed_steps),
-        first_H=max(shortest.first_H, needed_steps),
+        H=max(shortest.H, min_round_steps),
+        first_H=max(shortest.first_H, min_round_steps),
         interval=interval,
         played_s=played.took_s,
         start_s=played.start_s,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import atexit
 import logging
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -31,16 +31,16 @@ from atoll.learner.adapter.site import Site
 from atoll.learner.errors import JoinError, LearnerOverError
 from atoll.learner.join import terms_of
 from atoll.learner.learning_rate import current_learner
+from atoll.learner.optimizer_facts import rate_of
 from atoll.learner.runtime import LearnerRuntime
-from atoll.learner.scaled_steps import rate_of
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.unedited.guess.loop import guess_loop
 from atoll.learner.unedited.guess.model import all_of, models_of, trained_by
 from atoll.learner.unedited.last_lines import LastLines
 
-MAX_SKIPPED = 20
+MAX_SKIPPED_STEPS = 20
 """How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
-CRASHED = (
+CRASHED_ON_SLICES = (
     "the command has crashed while it trained on slices of its batches. If it relies on their "
     f"size, {TURN_OFF}"
 )
@@ -48,13 +48,18 @@ OWN_LENGTH = (
     "the run has a length of its own (--steps). If it ends before this loop does, the script is "
     "ended there: its schedule is cut off, and its last lines won't run"
 )
-BY_HAND = "Call atoll.attach(model, optimizer) in the script instead"
+USE_ATTACH = "Call atoll.attach(model, optimizer) in the script instead"
 
 log = logging.getLogger("atoll.learner")
 
 
 class _GuessedSite(Site):
-    """A `Site` whose job is guessed. `guesses` describes the guesses for the user."""
+    """A `Site` whose job is guessed. `guesses` describes the guesses for the user.
+
+    It uses two parts of its base class. `_dealer` gives this site its share of the data, which may
+    be a *slice* of every batch. `_inputs` takes checksums of the model's inputs, with which the
+    syncer detects sites that train on identical batches.
+    """
 
     def __init__(self, guesses: str) -> None:
         super().__init__()
@@ -76,10 +81,11 @@ class _GuessedSite(Site):
         atexit.register(self._warn_if_crashed)
 
     def _warn_if_crashed(self) -> None:
-        error = getattr(sys, "last_value", None)
+        """An exit handler. A script may crash because a slice is smaller than it expects."""
+        error = getattr(sys, "last_value", None)  # the uncaught exception, if there was one
         is_script_error = isinstance(error, Exception) and not isinstance(error, LearnerOverError)
         if self._dealer.slicer.has_sliced and is_script_error:
-            log.warning(CRASHED)
+            log.warning(CRASHED_ON_SLICES)
 
     def _counted_tokens(self) -> int:
         """At least 1. If a loop only calls submodules, no tokens are seen, and all steps count
@@ -95,9 +101,10 @@ class AnyLoop:
 
     def __init__(self) -> None:
         self._learner: LearnerRuntime | None = None
+        """The learner with which this object has joined. None before that."""
         self._last_lines: LastLines | None = None
         """Gives the final model to the code after the loop. None before joining."""
-        self._trained: dict[Optimizer, set[int]] = {}
+        self._parameter_ids: dict[Optimizer, set[int]] = {}
         """The ids of each optimizer's trained parameters, in the order of the optimizers' first
         steps."""
         self._num_skipped = 0
@@ -113,27 +120,27 @@ class AnyLoop:
         """Call this before each optimizer step. It joins once all optimizers have been seen."""
         if not self.is_responsible:
             return
-        if self._learner is not None and optimizer in self._trained:
+        if self._learner is not None and optimizer in self._parameter_ids:
             return  # an ordinary step after joining
-        trained = trained_by(optimizer)
-        if not trained:
+        parameter_ids = trained_by(optimizer)
+        if not parameter_ids:
             return  # it optimizes something else, such as an adversarial input
         if self._learner is not None:
             site.refuse(
                 f"the command began to train with a second {type(optimizer).__name__}, which "
-                f"isn't part of the run. A run trains one model once. {BY_HAND}"
+                f"isn't part of the run. A run trains one model once. {USE_ATTACH}"
             )
-        self._trained[optimizer] = trained
+        self._parameter_ids[optimizer] = parameter_ids
         self._num_skipped += 1
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 parameter.grad = None  # so that this step changes nothing
         # Is there another optimizer in this process that trains something, but hasn't stepped yet?
         is_waiting = any(
-            other not in self._trained and trained_by(other) for other in all_of(Optimizer)
+            other not in self._parameter_ids and trained_by(other) for other in all_of(Optimizer)
         )
-        if not is_waiting or self._num_skipped >= MAX_SKIPPED:
-            self._join()
+        if not is_waiting or self._num_skipped >= MAX_SKIPPED_STEPS:
+            self._join_or_exit(_without_wrappers(self._parameter_ids))
 
     def before_forward(self, engine: Any) -> None:
         """Call this before a DeepSpeed engine's forward pass. With ZeRO, it joins at the first one
@@ -148,19 +155,6 @@ class AnyLoop:
         if self._last_lines is not None and sys.exception() is None:
             self._last_lines.leave()
 
-    def _join(self) -> None:
-        """Join with the optimizers that have stepped, except those that only wrap other
-        optimizers.
-        """
-        working = dict(self._trained)
-        for optimizer, own in self._trained.items():
-            of_others = [ids for other, ids in working.items() if other is not optimizer]
-            # A wrapper's step begins before those of the optimizers inside it. So drop an optimizer
-            # if the remaining ones train all of its parameters.
-            if own <= set[int]().union(*of_others):
-                del working[optimizer]
-        self._join_or_exit(list(working))
-
     def _join_or_exit(
         self, optimizers: list[Optimizer], known_model: nn.Module | None = None
     ) -> None:
@@ -170,7 +164,10 @@ class AnyLoop:
             raise SystemExit(f"atoll: {error}") from None
 
     def _guess_and_join(self, optimizers: list[Optimizer], known_model: nn.Module | None) -> None:
-        """Guess the model and the job, join, and report every later step to the learner."""
+        """Guess the model and the job, join, and report every later step to the learner.
+
+        `known_model` is a DeepSpeed engine's module, which needn't be guessed.
+        """
         # The user's `[job]` settings. The invite and the name come from the environment.
         corrections = terms_of(invite="", name="", options=SiteOptions()).job
         try:
@@ -178,32 +175,49 @@ class AnyLoop:
             models: Any = [known_model] if is_known else models_of(optimizers, corrections.model)
             guessed = guess_loop(models, corrections)
         except LookupError as error:
-            site.refuse(f"{error}. {BY_HAND}")
+            site.refuse(f"{error}. {USE_ATTACH}")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         own_files.note_options()
         guessed_site = _GuessedSite(guessed.as_settings)
         assignment = guessed_site.assign(guessed.job)
+        run_waits_for_loop = assignment.ends_itself  # otherwise the run ends the loop
         guessed_site.join(model, optimizers)
         learner = self._learner = guessed_site.runtime
         if learner.data_group.group == 0:  # don't log in every data-parallel process
             log.info("found %s, trained by %s", _names(models), _names(optimizers))
-            if not assignment.ends_itself:
+            if not run_waits_for_loop:
                 log.warning(OWN_LENGTH)
         last_lines = self._last_lines = LastLines(learner, model, guessed.script)
         # The script can wait for the final model only if the run ends when its sites' loops do.
-        ends_run = assignment.ends_itself or site.is_under_up()
-        last_lines.watch(models, may_wait=ends_run and assignment.batch != "guest")
+        ends_run = run_waits_for_loop or site.is_under_up()
+        is_guest = assignment.batch == "guest"  # the run doesn't trust this site
+        last_lines.watch(models, may_wait=ends_run and not is_guest)
         guessed_site.follow(models, guessed.loader)
 
         def report_step() -> None:
             learner.show(**{LEARNING_RATE_METRIC: max(map(rate_of, optimizers))})
             # The first report is for the step in which we joined, whose gradients were dropped.
-            if not guessed_site.step(applied=self._num_skipped == 0):
+            should_continue = guessed_site.step(applied=self._num_skipped == 0)
+            if not should_continue:
                 last_lines.run_has_ended()
             self._num_skipped = 0
             last_lines.stepped()
 
         after_each_step(learner, report_step)
+
+
+def _without_wrappers(parameter_ids: Mapping[Optimizer, set[int]]) -> list[Optimizer]:
+    """Drop each optimizer whose parameters are all trained by the remaining ones.
+
+    The optimizers are in the order of their first steps. A wrapper's step begins before those of
+    the optimizers inside it, so the wrapper is checked first, and the inner ones remain.
+    """
+    remaining = dict(parameter_ids)
+    for optimizer, own_ids in parameter_ids.items():
+        other_ids = [ids for other, ids in remaining.items() if other is not optimizer]
+        if own_ids <= set[int]().union(*other_ids):
+            del remaining[optimizer]
+    return list(remaining)
 
 
 def _names(objects: Iterable[object]) -> str:

@@ -4,10 +4,13 @@
 module is imported. Its table `HOOKS` says which function belongs to which module. Other packages
 can add their own functions with an entry point.
 
-A known trainer gets Atoll's integration when it starts to train. Until then, `AnyLoop` watches for
-an optimizer step, in case the script has its own loop. A script that calls Atoll itself is left
-alone. `continue_curves` makes a restarted trainer's logger, such as TensorBoard, continue the same
-curve instead of starting a new one.
+    join_*                            a known trainer gets Atoll's integration when it trains
+    watch_optimizers, watch_engines   until then, `AnyLoop` watches for a script's own loop
+    separate_*, watch_uploads         sites don't overwrite each other's files or Hub repositories
+
+A script that calls Atoll itself is left alone. `continue_curves` makes a restarted trainer's
+logger, such as TensorBoard, continue the same curve instead of starting a new one. The supervisor
+(`atoll run`) passes that curve's name in the environment variable `site.CURVE`.
 
 The library is usually still being imported when these functions run, so most imports are deferred.
 """
@@ -30,8 +33,8 @@ from atoll.learner.unedited.guess.command import data_source
 
 _has_trainer = False
 """Whether a known trainer has started in this process."""
-_loop: Any = None
-"""The process's `AnyLoop`, once `_any_loop` has created it."""
+_watcher: Any = None
+"""The process's `AnyLoop`, once `_get_watcher` has created it."""
 
 
 def watch_optimizers(torch: ModuleType) -> None:
@@ -42,23 +45,23 @@ def watch_optimizers(torch: ModuleType) -> None:
 
     def before_step(optimizer: Any, *_: object) -> None:
         if not _has_trainer:
-            _any_loop().before_step(optimizer)
+            _get_watcher().before_step(optimizer)
 
     def may_be_any_loop() -> bool:
         """Whether this may still be a script's own loop, which doesn't call Atoll."""
         if _has_trainer:
             return False
-        if _loop is None:  # no optimizer has stepped yet
+        if _watcher is None:  # no optimizer has stepped yet
             return not _has_learner()
-        return bool(_loop.is_responsible)
+        return bool(_watcher.is_responsible)
 
     # Every training imports torch, so this is also the place for the general setup.
-    os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])
+    os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])  # a digest of the data's arguments
     _forward_warnings()
     own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
     sampler_hook.watch(may_be_any_loop)
-    if site.WAIT_FOR_OPTIMIZER not in os.environ:
+    if site.WAIT_FOR_OPTIMIZER not in os.environ:  # `atoll run --wait-for-optimizer`
         _watch_backward(torch.autograd)
     if torch.distributed.is_available():
         _watch_process_group(torch.distributed)
@@ -68,14 +71,15 @@ def _watch_backward(autograd: ModuleType) -> None:
     """Hook into `backward`, to detect a loop that trains without a torch optimizer."""
 
     @cache
-    def updates() -> Any:
+    def detector() -> Any:
         from atoll.learner.unedited.no_optimizer import ManualUpdates
 
         return ManualUpdates()
 
     def backward(original: Callable[..., None], tensors: Any, *args: Any, **options: Any) -> None:
-        if not _has_trainer and _loop is None and not _has_learner():
-            updates().before_backward(tensors)
+        is_training_known = _has_trainer or _watcher is not None or _has_learner()
+        if not is_training_known:
+            detector().before_backward(tensors)
         original(tensors, *args, **options)
 
     wrap(autograd, "backward", backward)
@@ -85,8 +89,8 @@ def _watch_process_group(distributed: Any) -> None:
     """Leave the run before the script destroys its process group, as most scripts do at the end."""
 
     def destroy_process_group(original: Callable[[Any], None], group: Any = None) -> None:
-        if _loop is not None and group in (None, distributed.group.WORLD):
-            _loop.before_group_is_destroyed()
+        if _watcher is not None and group in (None, distributed.group.WORLD):
+            _watcher.before_group_is_destroyed()
         original(group)
 
     wrap(distributed, "destroy_process_group", destroy_process_group)
@@ -102,7 +106,7 @@ def _forward_warnings() -> None:
         if record.levelno >= logging.WARNING and is_lasting and record.msg not in reported:
             reported.add(record.msg)
             site.tell_supervisor("warning", record.getMessage())
-        return True
+        return True  # never filter a record out
 
     # Use a filter: with a handler, Python and `join` would assume that logging is configured.
     for name in ("atoll.learner", "atoll.kernels"):
@@ -116,25 +120,28 @@ def watch_engines(module: ModuleType) -> None:
 
     def before_forward(engine: Any) -> None:
         if not _has_trainer and engine.optimizer is not None:
-            _any_loop().before_forward(engine)
+            _get_watcher().before_forward(engine)
 
-    _before(module.DeepSpeedEngine, "forward", before_forward)
+    _call_before(module.DeepSpeedEngine, "forward", before_forward)
 
 
-def _any_loop() -> Any:
-    global _loop
-    if _loop is None:
+def _get_watcher() -> Any:
+    """Return the process's `AnyLoop`, and create it on first use. That exits if an earlier process
+    of the same command has already trained to the run's end.
+    """
+    global _watcher
+    if _watcher is None:
         from atoll.learner.unedited.any_loop import AnyLoop
 
         if not _has_learner():
             site.refuse_second_training()
-        _loop = AnyLoop()
-    return _loop
+        _watcher = AnyLoop()
+    return _watcher
 
 
 def separate_arguments(module: ModuleType) -> None:
     """Give each site's `Trainer` its own output folder."""
-    _before(module.TrainingArguments, "__post_init__", own_files.separate_arguments)
+    _call_before(module.TrainingArguments, "__post_init__", own_files.separate_arguments)
 
 
 def separate_pushes(module: ModuleType) -> None:
@@ -147,7 +154,7 @@ def separate_pushes(module: ModuleType) -> None:
 
 def watch_uploads(module: ModuleType) -> None:
     """Warn if a site pushes to the Hub in a way that `separate_pushes` doesn't cover."""
-    _before(module.HfApi, "create_commit", lambda _: own_files.warn_of_push())
+    _call_before(module.HfApi, "create_commit", lambda _: own_files.warn_of_push())
 
 
 def join_transformers(module: ModuleType) -> None:
@@ -161,7 +168,7 @@ def join_transformers(module: ModuleType) -> None:
         if _note_trainer_start(trainer.callback_handler.callbacks, AtollCallback):
             trainer.add_callback(AtollCallback())
 
-    _before(module.Trainer, "train", add_callback)
+    _call_before(module.Trainer, "train", add_callback)
     own_files.keep_off_hub(module.Trainer)
 
 
@@ -176,14 +183,15 @@ def join_lightning(module: ModuleType) -> None:
         if _note_trainer_start(trainer.callbacks, AtollCallback):
             trainer.callbacks.insert(0, AtollCallback())
 
-    _before(module.Trainer, "fit", add_callback)
+    _call_before(module.Trainer, "fit", add_callback)
 
 
 def join_torchtitan(module: ModuleType) -> None:
     """Make torchtitan's `Trainer` a learner. Versions before 0.4 count as unknown loops."""
     version = re.findall(r"\d+", getattr(sys.modules["torchtitan"], "__version__", ""))
     # A clone that isn't installed has no version, so also look for an attribute of version 0.4.
-    if [*map(int, version)] < [0, 4] and not hasattr(module.Trainer, "engine_cls"):
+    is_old = [*map(int, version)] < [0, 4] and not hasattr(module.Trainer, "engine_cls")
+    if is_old:
         return
 
     def prepare(_: Any) -> None:
@@ -200,8 +208,8 @@ def join_torchtitan(module: ModuleType) -> None:
         if _note_trainer_start([], TitanLearner):
             TitanLearner(trainer).connect()
 
-    _before(module.Trainer, "__init__", prepare)
-    _before(module.Trainer, "train", connect)
+    _call_before(module.Trainer, "__init__", prepare)
+    _call_before(module.Trainer, "train", connect)
 
 
 def _note_trainer_start(callbacks: list[object], integration: type) -> bool:
@@ -216,13 +224,14 @@ def _note_trainer_start(callbacks: list[object], integration: type) -> bool:
 
 
 def _has_learner() -> bool:
+    """Whether this process is in a run now, whoever has joined it."""
     from atoll.learner.learning_rate import current_learner
 
     learner = current_learner()
     return learner is not None and not learner.is_closed
 
 
-def _before(owner: type, name: str, hook: Callable[[Any], None]) -> None:
+def _call_before(owner: type, name: str, hook: Callable[[Any], None]) -> None:
     """Patch the method `name` of a class, so that each call first calls `hook(self)`."""
 
     def method(original: Callable[..., Any], self: object, /, *args: Any, **options: Any) -> Any:

@@ -58,7 +58,7 @@ TESTED_EARLY = (
     "the command's last evaluation lacked the other sites' last steps. From here on it has the "
     "merged model, whose score may differ"
 )
-TRAINS_ON = (
+TRAINED_AFTER_END = (
     "the command went on training after its loop had ended, and the run with it. Call "
     "atoll.attach(model, optimizer) in the script, and give the run a length with --steps"
 )
@@ -77,14 +77,15 @@ class LastLines:
     def __init__(self, learner: LearnerRuntime, model: nn.Module, loop: ScriptLoop | None) -> None:
         self._learner, self._model, self._loop = learner, model, loop
         self._training_thread = _this_thread()
+        """Only this thread's stack can show whether the loop has ended."""
         self._is_model_chosen = False
         """Whether one of the events in the module's docstring has happened."""
         self._has_evaluated = False
         """Whether the model has been evaluated since its last step."""
         self._may_wait = False
         """Whether the run ends when its sites' loops do, so that its end can be waited for."""
-        self._has_ranks = False
-        """Whether the site has several processes. Only set if `_may_wait`."""
+        self._has_several_processes = False
+        """Whether the site has several processes. Only checked if `_may_wait`."""
 
     def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
         """Start watching. Without `may_wait`, the script never waits for the final model, and only
@@ -92,16 +93,19 @@ class LastLines:
         """
         distributed = torch.distributed
         self._may_wait = may_wait
-        self._has_ranks = (
+        self._has_several_processes = (
             may_wait and distributed.is_initialized() and distributed.get_world_size() > 1
         )
         # Exit handlers run in reverse order, and the learner registered its own while it joined.
         atexit.register(self._at_exit)
-        if may_wait and not self._has_ranks:
+        if may_wait and not self._has_several_processes:
             self._install_hooks(models)
 
     def _install_hooks(self, models: Sequence[nn.Module]) -> None:
-        """Call `_before_use` before each evaluation, save and load of these models."""
+        """Call `_before_use` before each evaluation, save and load of these models.
+
+        `not_copied` keeps a hook out of the script's copies of the model, such as an EMA.
+        """
         for model in models:
             # The learner removes this hook when it closes. It would break `torch.jit.script`.
             handle = not_copied(model.register_forward_pre_hook(self._before_forward))
@@ -141,7 +145,8 @@ class LastLines:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, *_: object) -> None:
         """Treat a forward pass without gradients, or in `eval()` mode, as an evaluation."""
-        if not (torch.is_grad_enabled() and self._model.training):
+        is_training = torch.is_grad_enabled() and self._model.training
+        if not is_training:
             self._before_use()
             self._has_evaluated = True
 
@@ -153,7 +158,7 @@ class LastLines:
         if self._loop is None or is_crashing or not self._loop.has_ended:
             return
         self._is_model_chosen = True  # first, because what follows may trigger the hooks again
-        with torch.inference_mode(False):
+        with torch.inference_mode(False):  # the script's evaluation may have turned it on
             self._install_final_model()
 
     def _install_final_model(self) -> None:
@@ -165,11 +170,12 @@ class LastLines:
             return
         if self._has_evaluated:
             log.warning(TESTED_EARLY)
+        # With an empty invite and default options, the settings come from the environment.
         install_final_model(
             learner, LocalModel(self._model, optimizers=()), invite="", options=SiteOptions()
         )
         for optimizer in learner.optimizers:
-            optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
+            optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINED_AFTER_END))
 
     def _at_exit(self) -> None:
         """The only exit handler of this class. It runs before the learner's exit handler."""
@@ -183,12 +189,12 @@ class LastLines:
         if self._loop is None or not isinstance(error, Exception):
             return False
         # Check the whole chain: the error may come from a handler for an error inside the loop.
-        return all(map(self._loop.had_ended_at, _with_contexts(error)))
+        return all(map(self._loop.had_ended_at, _exception_chain(error)))
 
     def _finish_despite_crash(self) -> None:
         """Report that training is done, so that `atoll run` doesn't run the whole loop again."""
         site.report(self._learner.part_done())
-        if self._has_ranks:  # the other processes may be gone, so the last work can't be sent
+        if self._has_several_processes:  # the others may be gone, so the last work can't be sent
             return
         self._learner.close()
         with suppress(SystemExit):  # raised if the run is suspended; we are exiting anyway
@@ -197,13 +203,13 @@ class LastLines:
 
     def _keep_own_model(self) -> None:
         """Stop waiting for the final model. Warn if the script has ended normally without it."""
-        has_crashed = hasattr(sys, "last_value")
+        has_crashed = hasattr(sys, "last_value")  # Python stores an uncaught exception there
         if not (self._is_model_chosen or self._learner.is_closed or has_crashed):
             log.warning(explain(NOT_MERGED, site.audience()))
         self._is_model_chosen = True
 
 
-def _with_contexts(error: BaseException | None) -> Iterator[BaseException]:
+def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an exception, then the exception that was being handled when it was raised, and so
     on.
     """

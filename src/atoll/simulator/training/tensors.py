@@ -30,14 +30,9 @@ from atoll.core.ids import PseudoGradient
 from atoll.core.plans import Plan
 from atoll.core.received import Received
 from atoll.core.scaling import LEARNING_RATE_METRIC
+from atoll.learner.optimizer_facts import kind_of_training, rate_of, with_optimizers
 from atoll.learner.pretrained import was_loaded_by_name
-from atoll.learner.scaled_steps import (
-    ScaledSteps,
-    kind_of_training,
-    rate_ceiling,
-    rate_of,
-    with_optimizers,
-)
+from atoll.learner.scaled_steps import ScaledSteps, rate_ceiling
 from atoll.simulator.payload import Payload
 from atoll.simulator.training.loops import SCRIPTS
 from atoll.simulator.training.merger import (

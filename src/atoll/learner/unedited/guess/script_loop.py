@@ -19,15 +19,20 @@ import ast
 import inspect
 import linecache
 import math
-import operator
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from traceback import walk_stack, walk_tb
 from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from atoll.learner.dataloader.loaders import length_of
+from atoll.learner.unedited.guess.expressions import (
+    EVALUATION_ERRORS,
+    called_name,
+    collection_of,
+    value_of,
+)
 
 LOOPS = (
     ast.For,
@@ -40,26 +45,12 @@ LOOPS = (
 )
 NOT_THE_SCRIPT = ("atoll", "torch", "fire", "hydra", "runpy")
 """Packages whose stack frames are ignored, because their loops go over hooks or arguments."""
-SAME_LENGTH = ("enumerate", "tqdm", "track")
-"""Functions that yield as many items as their first argument has."""
-RANGES = ("range", "trange")
-SAFE_FUNCTIONS: dict[str, Callable[[Any], int]] = {"int": int, "len": len}
-"""The only functions that are called again to evaluate a loop's length."""
-OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
-    ast.Add: operator.add,
-    ast.Sub: operator.sub,
-    ast.Mult: operator.mul,
-    ast.FloorDiv: operator.floordiv,
-}
-
-EVALUATION_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
-"""What `_value_of` may raise."""
 
 _Location = tuple[FrameType, int]
 """A function's stack frame, and the number of the line that it is executing."""
 
 
-class _Line(NamedTuple):
+class _LineContext(NamedTuple):
     """What the source code says about the line that a function is executing."""
 
     loops: tuple[ast.stmt | ast.expr, ...]
@@ -75,7 +66,7 @@ class ScriptLoop:
     loops: frozenset[ast.AST]
     """The loops around the step, in all functions that were on the stack."""
     training_functions: frozenset[str]
-    """The names of the functions that were on the stack at the step."""
+    """The names of the functions that were on the stack at the step, and `step` itself."""
     num_iterations: int | None
     """How often the innermost loop's body runs in total; None if that is unknown."""
     lines: Mapping[CodeType, int]
@@ -93,29 +84,29 @@ class ScriptLoop:
     def _has_ended_at(self, locations: Iterable[_Location]) -> bool:
         return not any(self._may_train_again(*location) for location in _in_script(locations))
 
-    def _may_train_again(self, frame: FrameType, number: int) -> bool:
-        """Whether a function that is at line `number` may still lead to an optimizer step.
+    def _may_train_again(self, frame: FrameType, line_number: int) -> bool:
+        """Whether a function that is at line `line_number` may still lead to an optimizer step.
 
         In the module's example, at `test(model)`: in epoch 13, the loop over epochs continues, so
         yes. In epoch 14, it doesn't, and no call to `train` or `step` follows, so no.
         """
-        line = _line_at(frame.f_code, number)
-        if line is None:
+        context = _context_at(frame.f_code, line_number)
+        if context is None:
             return True  # without the source, we can't rule it out
-        continuing = [loop for loop in line.loops if not _is_in_last_iteration(loop, frame)]
+        continuing = [loop for loop in context.loops if not _is_in_last_iteration(loop, frame)]
         # First case: we are still inside one of the training loops. Its last iteration only counts
         # if the line that trains is still ahead.
-        is_below_step = number > self.lines.get(frame.f_code, 0)
-        loops_with_step_ahead = continuing if is_below_step else line.loops
+        is_below_step = line_number > self.lines.get(frame.f_code, 0)
+        loops_with_step_ahead = continuing if is_below_step else context.loops
         if not self.loops.isdisjoint(loops_with_step_ahead):
             return True
         # Second case: a training function is called again, as for a second phase of training. If a
         # loop around this line continues, all of its body is still ahead.
-        first_ahead = continuing[0].lineno if continuing else number + 1
+        first_line_ahead = continuing[0].lineno if continuing else line_number + 1
         return any(
-            _name_of(call) in self.training_functions and _may_train(call, frame)
-            for call in line.calls
-            if call.lineno >= first_ahead
+            called_name(call) in self.training_functions and _may_train(call, frame)
+            for call in context.calls
+            if call.lineno >= first_line_ahead
         )
 
 
@@ -124,22 +115,22 @@ def read_loop() -> ScriptLoop | None:
     locations = _in_script(walk_stack(inspect.currentframe()))
     loops: list[ast.AST] = []
     collections: list[object] = []
-    for frame, number in reversed(locations):
-        line = _line_at(frame.f_code, number)
-        if line is None:
+    for frame, line_number in reversed(locations):
+        context = _context_at(frame.f_code, line_number)
+        if context is None:
             return None
-        loops += line.loops
-        collections += [_collection_of(loop, frame) for loop in line.loops]
+        loops += context.loops
+        collections += [collection_of(loop, frame) for loop in context.loops]
     if not loops:
         return None
     training_functions = frozenset(["step", *(frame.f_code.co_name for frame, _ in locations)])
     num_iterations = math.prod(map(length_of, collections))  # 0 if any length is unknown
-    lines = {frame.f_code: number for frame, number in locations}
+    lines = {frame.f_code: line_number for frame, line_number in locations}
     return ScriptLoop(frozenset(loops), training_functions, num_iterations or None, lines)
 
 
 def _in_script(locations: Iterable[_Location]) -> list[_Location]:
-    return [(frame, number) for frame, number in locations if _is_script(frame)]
+    return [(frame, line_number) for frame, line_number in locations if _is_script(frame)]
 
 
 def _is_script(frame: FrameType) -> bool:
@@ -157,8 +148,8 @@ def _nodes_in(file: str) -> list[ast.stmt | ast.expr]:
 
 
 @lru_cache(maxsize=1024)
-def _line_at(code: CodeType, number: int) -> _Line | None:
-    """Look up line `number` of a function in its source. None if the source can't be read."""
+def _context_at(code: CodeType, line_number: int) -> _LineContext | None:
+    """Look up line `line_number` of a function in its source. None if the source can't be read."""
     in_file = _nodes_in(code.co_filename)
     if not in_file:
         return None
@@ -167,14 +158,14 @@ def _line_at(code: CodeType, number: int) -> _Line | None:
     loops = [
         node
         for node in nodes
-        if isinstance(node, LOOPS) and node.lineno <= number <= (node.end_lineno or 0)
+        if isinstance(node, LOOPS) and node.lineno <= line_number <= (node.end_lineno or 0)
     ]
-    return _Line(tuple(loops), tuple(node for node in nodes if isinstance(node, ast.Call)))
+    return _LineContext(tuple(loops), tuple(node for node in nodes if isinstance(node, ast.Call)))
 
 
 def _is_in_last_iteration(loop: ast.AST, frame: FrameType) -> bool:
     """Whether a loop is known to be in its last iteration. This needs a `range` with step 1."""
-    values = _collection_of(loop, frame)
+    values = collection_of(loop, frame)
     match loop:
         case ast.For(ast.Name(name)) if isinstance(values, range) and values.step == 1:
             value = frame.f_locals.get(name, frame.f_globals.get(name))
@@ -189,7 +180,7 @@ def _may_train(call: ast.Call, frame: FrameType) -> bool:
     if not isinstance(call.func, ast.Attribute):
         return True
     try:
-        owner = _value_of(call.func.value, frame)
+        owner = value_of(call.func.value, frame)
     except EVALUATION_ERRORS:
         return True
     if call.func.attr == "train":
@@ -199,52 +190,3 @@ def _may_train(call: ast.Call, frame: FrameType) -> bool:
     is_schedule = any("Scheduler" in kind.__name__ for kind in type(owner).__mro__)
     # The owner is None in `if scheduler: scheduler.step()`, if the script has no scheduler.
     return owner is not None and not is_schedule
-
-
-def _name_of(call: ast.Call) -> str:
-    return ast.unparse(call.func).rpartition(".")[2]
-
-
-def _collection_of(loop: ast.AST, frame: FrameType) -> object:
-    """What a loop iterates over. None if that can't be evaluated without side effects."""
-    if not isinstance(loop, ast.For):
-        return None
-    if _names_in(loop.target) & _names_in(loop.iter):
-        return None  # as in `for epoch in range(epoch)`: the name has another value by now
-    source = loop.iter
-    while isinstance(source, ast.Call) and _name_of(source) in SAME_LENGTH and source.args:
-        source = source.args[0]
-    try:
-        if not (isinstance(source, ast.Call) and _name_of(source) in RANGES):
-            return _value_of(source, frame)
-        limits = [_value_of(limit, frame) for limit in source.args]
-        if len(limits) > 1 and not isinstance(source.args[0], ast.Constant):
-            # As in `range(start_epoch, epochs)`: resuming a checkpoint mustn't shorten the run.
-            limits[0] = 0
-        return range(*limits)
-    except EVALUATION_ERRORS:
-        return None
-
-
-def _names_in(node: ast.AST) -> set[str]:
-    return {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
-
-
-def _value_of(expression: ast.expr, frame: FrameType) -> Any:
-    """Evaluate a simple expression, such as `args.epochs + 1`. Raises ValueError for any other."""
-    match expression:
-        case ast.Constant(value):
-            return value
-        case ast.Name(name):
-            return frame.f_locals[name] if name in frame.f_locals else frame.f_globals[name]
-        case ast.Attribute(owner, name):
-            return getattr(_value_of(owner, frame), name)
-        case ast.Subscript(owner, key):
-            return _value_of(owner, frame)[_value_of(key, frame)]
-        case ast.List(items) | ast.Tuple(items):
-            return [_value_of(item, frame) for item in items]
-        case ast.BinOp(left, sign, right) if type(sign) in OPERATORS:
-            return OPERATORS[type(sign)](_value_of(left, frame), _value_of(right, frame))
-        case ast.Call(ast.Name(name), [argument], []) if name in SAFE_FUNCTIONS:
-            return SAFE_FUNCTIONS[name](_value_of(argument, frame))
-    raise ValueError(expression)
