@@ -237,7 +237,7 @@ def test_client_that_stops_reading_a_download_is_disconnected_and_counted(
         client = begun(service.address.port, layout=layout)
         name = client.chain(0).full.files[0]
         with monkeypatch.context() as patch:
-            patch.setattr("atoll.syncer.merger.server.STALL_S", 0.2)
+            patch.setattr("atoll.syncer.merger.client.STALL_S", 0.2)
             with announce(client.port, f"GET {LANE}{ROOT}/{name}", 0, role=Role.OBSERVER):
                 until(lambda: service.counts.bytes_out, "it is cut off")
         assert service.counts.bytes_out < num_bytes
@@ -408,7 +408,7 @@ def test_sender_hears_that_its_tile_is_still_arriving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Behind a proxy, that is all that keeps it from timing out."""
-    monkeypatch.setattr("atoll.syncer.merger.server.PROGRESS_S", 0.0)
+    monkeypatch.setattr("atoll.syncer.merger.client.PROGRESS_S", 0.0)
     with serving(tmp_path, settings_of(P=1), new=True) as service:
         client = begun(service.address.port, layout=layout_of(P=1, rows=1024))
         client.train(2)

@@ -53,6 +53,7 @@ class EntryId:
     """Identifies a log entry."""
 
     entry: int
+    """The entry's number."""
     digest: str
 
 
@@ -95,14 +96,17 @@ class LogThread:
         """The run's cost so far. `Bill` updates it, and it is written with every entry."""
         self._writer = writer
         self._run_id = run_id
-        self._wrote_at = time.time()  # the monotonic clock stops while a laptop sleeps
-        self._ask = ask
+        self._last_append_wall_s = time.time()
+        """When the last successful append began. The monotonic clock stops in a laptop's sleep."""
+        self._on_control_thread = ask
         self._stopping = stopping
         self._on_fatal = on_fatal
         self._queue: queue.SimpleQueue[_QueuedWrite | None] = queue.SimpleQueue()
         """The writes for the next entry. None tells the thread to exit."""
         self._name_numbers = count(1)
+        """Together with `epoch`, these make the names from `new_name` unique."""
         self._has_exited = False
+        """Whether the thread has stopped reading the queue, after `finish` or a crash."""
         self._timed_out_write: Future[None] | None = None
         """The last write that `wait_for` gave up on."""
         self._thread = new_thread("log", self._run, on_crash=self._crashed)
@@ -125,15 +129,16 @@ class LogThread:
         queued = _QueuedWrite(facts, then)
         self._queue.put(queued)
         if self._has_exited:
-            self._refuse_all()  # the thread no longer reads the queue
+            self._fail_queued()  # the thread no longer reads the queue
         return queued.done
 
     def wait_for(self, written: Future[None]) -> None:
         """Block until a `write` has completed. For workers that are handling a request: it raises
         Refusal if the disk is failing or too slow.
         """
+        timeout_s = 0.0 if self.trouble else PATIENCE_S  # don't wait for a disk that is failing
         try:
-            written.result(0.0 if self.trouble else PATIENCE_S)
+            written.result(timeout_s)
         except TimeoutError:
             self._timed_out_write = written
             raise Refusal(507, "disk", self.trouble or "the disk is too slow", retry_s=5) from None
@@ -160,7 +165,7 @@ class LogThread:
 
     def close(self, has_ended: bool) -> None:
         """Record in the log that this syncer has stopped, for the standbys. Call it after
-        `finish`.
+        `finish`. `has_ended` tells them that the run is over, so that they needn't take over.
         """
         try:
             self._writer.append([Stopped(has_ended)], self.usage)
@@ -172,11 +177,11 @@ class LogThread:
     def _run(self) -> None:
         while self._write_next():
             pass
-        self._refuse_all()
+        self._fail_queued()
 
     def _crashed(self, error: Exception) -> None:
         self._on_fatal(error)
-        self._refuse_all()
+        self._fail_queued()
 
     def _write_next(self) -> bool:
         """Write one entry, and have the control thread apply it. Returns False once `finish` has
@@ -189,7 +194,7 @@ class LogThread:
             self._fail(writes)
             return more_to_come
         self.trouble = ""
-        self._ask(self._apply_written, writes, self.last_entry)
+        self._on_control_thread(self._apply_written, writes, self.last_entry)
         return more_to_come
 
     def _append_with_retries(self, writes: list[_QueuedWrite]) -> bool:
@@ -199,11 +204,11 @@ class LogThread:
         usage = self.usage  # a retry has to write the same bytes
         while True:
             try:
-                if time.time() > self._wrote_at + FROZEN_S:
+                if time.time() > self._last_append_wall_s + FROZEN_S:
                     check_run(self.blobs, self._run_id)
-                began_at = time.time()
+                began_wall_s = time.time()
                 self._writer.append([fact for write in writes for fact in write.facts], usage)
-                self._wrote_at = began_at
+                self._last_append_wall_s = began_wall_s
                 return True
             except (Fenced, OtherRun):
                 raise  # the log is no longer ours, so a retry can't help
@@ -218,17 +223,17 @@ class LogThread:
         """Return all queued writes, waiting up to `IDLE_S` for the first, and whether more may
         follow.
         """
-        found: list[_QueuedWrite] = []
+        writes: list[_QueuedWrite] = []
         try:
             item = self._queue.get(timeout=IDLE_S)
             while item is not None:
-                found.append(item)
+                writes.append(item)
                 item = self._queue.get_nowait()
         except queue.Empty:
-            return found, True
-        return found, False
+            return writes, True
+        return writes, False
 
-    def _refuse_all(self) -> None:
+    def _fail_queued(self) -> None:
         """Fail all queued writes, and make `write` fail later ones."""
         self._has_exited = True
         with suppress(queue.Empty):

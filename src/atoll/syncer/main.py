@@ -9,6 +9,13 @@ entry. The previous syncer is then *fenced*: its next write raises `Fenced`. To 
 healthy syncer, a restart or a standby names the last entry that it saw (`after_entry`). If the log
 has grown since, somebody else is serving the run, and the new service raises `Fenced` instead.
 
+The methods that serve are nested, and each handles one more kind of trouble:
+
+    `_serve_once`           runs one service until it stops
+    `serve`                 starts another after a lost merger or a rollback
+    `serve_when_possible`   tries again while the disk is full
+    `stand_by`              instead of the last: calls `serve` whenever the active syncer is gone
+
 In JSON mode, the syncer prints a line to standard output when it is ready. A standby also prints
 one whenever its situation changes. SIGTERM and SIGINT stop the syncer cleanly. With
 `watches_stdin`, so does closing its standard input.
@@ -53,6 +60,7 @@ from atoll.syncer.standby import EXIT, POLL_S, TAKE_OVER, WAIT, OwnerWatch, Stan
 from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
+"""The exit codes."""
 MAX_MERGER_LOSSES = 5
 """Give up after the mergers have died this many times in a row without completing a merge."""
 LAST_EVALUATION_S = 600.0
@@ -78,6 +86,7 @@ class SyncerProcess:
     linger_s: float = 5.0
     """How long to keep serving after the run has ended and all learners have left."""
     _stopping: threading.Event = field(default_factory=threading.Event)
+    """Set by `stop`. The process then starts no further service."""
     _service: SyncerService | None = None
     """The running service, if any. The main thread sets it, and `stop` reads it from any thread."""
     _last_announced: str = ""
@@ -102,7 +111,7 @@ class SyncerProcess:
             log.error("can't start the syncer: %s", error)
             return FAILED
         finally:
-            site.tell_supervisor("left")
+            site.tell_supervisor("left")  # only has an effect under a supervisor, as in `atoll up`
 
     def stop(self) -> None:
         """Stop the service, or stop waiting to start it. Call it from any thread."""
@@ -145,14 +154,19 @@ class SyncerProcess:
                 return STOPPED
 
     def serve(self, options: SyncerOptions) -> int:
-        """Run the service until it ends, and return the exit code. Raises if it can't start."""
+        """Run the service until it ends, and return the exit code. Raises if it can't start.
+
+        `options` is for the first service. Later ones use `self.options`, which `_serve_once` has
+        changed to continue the run.
+        """
         service = self._serve_once(options)
-        num_lost = 0
+        num_losses_in_a_row = 0
         while isinstance(service.error, MergerLost):
             if self._stopping.is_set():
                 return STOPPED
-            num_lost = 0 if service.counts.merges else num_lost + 1
-            if num_lost >= MAX_MERGER_LOSSES:
+            has_merged = bool(service.counts.merges)
+            num_losses_in_a_row = 0 if has_merged else num_losses_in_a_row + 1
+            if num_losses_in_a_row >= MAX_MERGER_LOSSES:
                 log.error("mergers keep dying before their first merge: see the errors above")
                 return FAILED
             log.warning("starting again with new mergers; nothing is lost")
@@ -181,7 +195,7 @@ class SyncerProcess:
         self.options = replace(self.options, new=False)
         self.settings = self.settings.with_table("service", port=port)
         self._announce_ready(service)
-        site.tell_supervisor("joined")
+        site.tell_supervisor("joined")  # it uses the same events for a syncer as for a site
         self._wait_for_end(service)
         service.stop()
         self._service = None  # a standby may wait for days, and shouldn't keep a merger's state
@@ -228,6 +242,7 @@ class SyncerProcess:
         """Take the run back once `atoll rollback` is done. If a standby takes it first, wait until
         that syncer stops.
         """
+        # The watch polls the run's log, and says when its current writer is gone.
         watch = OwnerWatch(blobs_of(self.options.root, self.settings.name))
         while (decision := watch.poll()).action != TAKE_OVER:
             if decision.action == EXIT or self._stopping.wait(POLL_S):
@@ -269,11 +284,11 @@ class SyncerProcess:
 
     def _check_address(self) -> None:
         """Check up front that this standby can listen, rather than failing during a takeover."""
-        service = self.settings.service
+        host, port = self.settings.service.host, self.settings.service.port
         if self.options.tls is None:
-            refuse_plain_listener(service.host)
+            refuse_plain_listener(host)
         try:
-            listen(service.host, service.port).close()
+            listen(host, port).close()
         except OSError as error:
             text = (
                 "A standby needs its own address, listed in the invite alongside the first syncer's"
@@ -288,9 +303,8 @@ class SyncerProcess:
         if self.speaks_json:
             event = {WAIT: "standby", TAKE_OVER: "takeover", EXIT: "ended"}[decision.action]
             line = {"event": event, "run": self.settings.name, "why": decision.why}
-            print(
-                json.dumps({**line, "after_entry": decision.entry, "pid": os.getpid()}), flush=True
-            )
+            details = {"after_entry": decision.entry, "pid": os.getpid()}
+            print(json.dumps({**line, **details}), flush=True)
             return
         what = {WAIT: "on standby", TAKE_OVER: "taking over", EXIT: "stopping"}[decision.action]
         print(f"{what}: {decision.why}", file=sys.stderr)

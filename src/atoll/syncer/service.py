@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import socket
 import threading
 import time
@@ -28,22 +27,15 @@ from aiohttp import web
 
 from atoll.common.observe.account import Account, account_in
 from atoll.common.observe.dashboard.history import History
-from atoll.common.observe.health import DEGRADED, STOPPED
-from atoll.common.observe.status import HealthStatus, load_status
+from atoll.common.observe.status import load_status
 from atoll.common.protocol.addresses import Address, refuse_plain_listener
 from atoll.common.protocol.constants import ROOT
 from atoll.common.protocol.passes import Secret, run_id
 from atoll.common.protocol.tls import ServerContext
 from atoll.common.store.disk import Disk
-from atoll.common.store.folder import FolderBlobs
-from atoll.common.store.interface import Blobs
-from atoll.common.store.log import Fenced, OtherRun, documents
-from atoll.common.store.log.core_state import saved_state
-from atoll.common.store.log.identity import check_run
-from atoll.common.store.log.moving import moved_to
-from atoll.common.store.log.reader import Recovered, blobs_of, read_run_in
-from atoll.common.store.log.writer import Writer, begin_run, take_over
-from atoll.common.store.places import check_store, is_bucket
+from atoll.common.store.log import Fenced, OtherRun
+from atoll.common.store.log.reader import Recovered
+from atoll.common.store.places import is_bucket
 from atoll.core.reasons import ENDED
 from atoll.core.states import INITIAL, TRAINING
 from atoll.syncer import Refusal, SyncerError
@@ -59,6 +51,7 @@ from atoll.syncer.api.transfers import TransferDesk
 from atoll.syncer.bill import Bill
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.health_log import HealthLog
 from atoll.syncer.log_thread import LogThread
 from atoll.syncer.merger import MergerFailed, MergerLost
 from atoll.syncer.merger.pool import MergerPool, PoolOptions
@@ -67,10 +60,10 @@ from atoll.syncer.recovery import recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import StatusBoard
+from atoll.syncer.takeover import acquire_run
 from atoll.syncer.threads import ControlThread, Workers
 from atoll.tensors import Layout
 from atoll.threads import log_crash, start_task
-from atoll.throttle import Throttle
 
 log = logging.getLogger("atoll.syncer")
 
@@ -78,10 +71,6 @@ GOODBYE_S = 2.0
 """How long open requests may take to finish when the service stops."""
 SWEEP_S = 1.0
 """How often the limits are checked, and the status is recorded."""
-LOG_AGAIN_S = 600.0
-"""A problem that comes and goes is logged at most this often."""
-MIN_PROBLEM_S = 10.0
-"""Problems that clear up sooner than this are shown on the dashboard, but not logged."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +79,7 @@ class SyncerOptions:
 
     root: Path | str
     secret: Secret
+    """The run's secret, with which the credentials in learners' invites are checked."""
     new: bool = False
     """Start a new run, instead of continuing one."""
     after_entry: int = 0
@@ -98,7 +88,7 @@ class SyncerOptions:
     """
     tls: ServerContext | None = None
     tapes: Path | None = None
-    """A folder in which to record all decisions."""
+    """A folder in which to record all decisions, for `atoll verify`."""
     disk: Disk | None = None
     """Replaces the file system calls, for tests."""
     uses_mailbox: bool = False
@@ -123,12 +113,19 @@ class SyncerService:
     address: Address
     """The listening address. `start` sets this and the following attributes."""
     driver: SyncerDriver
+    """Connects the state machine that makes all decisions to the network, mergers and log."""
     bill: Bill
+    """Adds up the run's cost, and checks its limits on cost and time."""
     _board: StatusBoard
+    """Builds the run's current status."""
     history: History
+    """Earlier statuses, for the dashboard's charts."""
     _reception: Reception
+    """Checks learners' control messages, and passes them to the driver."""
     _transfers: TransferDesk
+    """Completes uploads, and begins downloads."""
     _tile_gate: TileGate
+    """Decides for the mergers whether to serve a request for a tile (a chunk of a tensor)."""
 
     def __init__(self, settings: SyncerSettings, options: SyncerOptions) -> None:
         self.settings = settings
@@ -142,27 +139,25 @@ class SyncerService:
         self._runner: web.AppRunner | None = None
         self._mailbox: SyncerMailbox | None = None
         self._mergers: MergerPool | None = None
-        self._last_problem = ""
-        """The last problem that `_log_health` saw, without its digits; empty while all is well."""
-        self._health_throttle = Throttle(LOG_AGAIN_S)
+        self._health_log = HealthLog()
 
     def start(self) -> Address:
         """Take over the run and listen. Raises SyncerError, StoreError, AccessError or OSError."""
         assert not self._is_running, "a service is started once"
-        service, options = self.settings.service, self.options
+        config, options = self.settings.service, self.options  # the [service] table
         if options.tls is None:
-            refuse_plain_listener(service.host)
+            refuse_plain_listener(config.host)
         # If the port is taken, fail before displacing the syncer that has it.
-        listen(service.host, service.port).close()
-        if service.ray:
-            _connect_to_ray(service.ray, options.uses_mailbox)
+        listen(config.host, config.port).close()
+        if config.ray:
+            _connect_to_ray(config.ray, options.uses_mailbox)
         self._open_run()
         self._is_running = True
         try:
-            listener = listen(service.host, service.port)
+            listener = listen(config.host, config.port)
             loop = self.driver.context.control.loop
             asyncio.run_coroutine_threadsafe(self._serve(listener), loop).result()
-            self.address = Address(service.host, listener.getsockname()[1])
+            self.address = Address(config.host, listener.getsockname()[1])
         except BaseException:
             self.stop()
             raise
@@ -216,7 +211,15 @@ class SyncerService:
     def _open_run(self) -> None:
         """Take over the run, start the threads, and restore the run's state from its log."""
         options = self.options
-        blobs, recovered, writer = self._acquire_run()
+        blobs, recovered, writer = acquire_run(
+            self.settings,
+            root=options.root,
+            secret=options.secret,
+            disk=options.disk,
+            new=options.new,
+            after_entry=options.after_entry,
+            placement=options.placement,
+        )
         control, workers = ControlThread(self._fail), Workers(self._fail)
         context = Context(
             settings=self.settings,
@@ -279,7 +282,7 @@ class SyncerService:
                 store=store if is_bucket(store) else str(Path(store).absolute()),
                 scratch=options.scratch,
                 uplink=self.settings.uplink,
-                num_learners=self.settings.protocol.M,
+                num_learners=self.settings.protocol.M,  # how many the run expects
                 tls=options.tls,
                 on_ray=bool(self.settings.service.ray),
                 gate=self._tile_gate,
@@ -288,71 +291,47 @@ class SyncerService:
         )
         return self._mergers
 
-    def _hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+    def _hand_over(self, connection: socket.socket, connection_id: int, lane: int) -> None:
         """Give a connection that carries tiles (chunks of tensors) to the merger that owns its
         lane (share of the tiles).
         """
-        if self._mergers is None:
+        if self._mergers is None:  # they only start once the model's layout is known
             connection.close()
         else:
-            self._mergers.hand_over(connection, number, lane)
+            self._mergers.hand_over(connection, connection_id, lane)
 
     def _stop_mergers(self) -> None:
         if self._mergers is not None:
             self._mergers.close()
 
-    def _acquire_run(self) -> tuple[Blobs, Recovered | None, Writer]:
-        """Create the run, or take it over. The previous syncer notices on its next write to the
-        log.
-        """
-        options = self.options
-        run = self.settings.name
-        blobs = blobs_of(options.root, run, options.disk)
-        check_run(blobs, run_id(options.secret))  # the store may hold another run of this name
-        if _is_placed_elsewhere(blobs, options.placement):
-            raise Fenced("`atoll up` has moved the run's syncer to another machine")
-        if options.new:
-            check_store(blobs)
-            writer = begin_run(blobs, run, self.settings.numbers())
-            return blobs, None, writer
-        blobs, recovered = read_run_in(options.root, run, options.disk)
-        new_location = moved_to(recovered)
-        if new_location and new_location != f"{options.root}/{run}":
-            raise SyncerError(f"this run was moved to {new_location}: start its syncer from there")
-        if 0 < options.after_entry < recovered.end.number:
-            raise Fenced("its syncer came back while this standby was taking over")
-        if recovered.snapshot is not None:
-            saved_state(recovered.snapshot)  # refuse an unreadable run before writing to its log
-        writer = take_over(blobs, recovered)
-        if isinstance(blobs, FolderBlobs):
-            blobs.remove_leftovers()
-        return blobs, recovered, writer
-
     async def _serve(self, listener: socket.socket) -> None:
         """Start the HTTP server and the mailbox, on the control thread."""
-        root = f"{ROOT}/{{run}}"
+        run_url = f"{ROOT}/{{run}}"  # a route pattern: aiohttp matches `{run}`
         context = self.driver.context
         tls = self.options.tls
-        checks: Any = guard(self.options.secret, context, self._connections, is_local=tls is None)
-        app = web.Application(middlewares=[checks])
-        app.add_routes(ControlSocket(self._reception).routes(root))
+        authorize: Any = guard(
+            self.options.secret, context, self._connections, is_local=tls is None
+        )
+        app = web.Application(middlewares=[authorize])
+        app.add_routes(ControlSocket(self._reception).routes(run_url))
         handlers = Handlers(self._reception, self._board, self.history, self.options.secret)
-        commands = [*handlers.commands(root), *self._transfers.commands(root)]
+        # Commands are the endpoints that can be called both by HTTP and through the mailbox.
+        commands = [*handlers.commands(run_url), *self._transfers.commands(run_url)]
         app.add_routes([*handlers.routes(), *map(route, commands)])
         app.router.add_route("*", "/{anything:.*}", _not_found)
         self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=GOODBYE_S)
         await self._runner.setup()
         assert self._runner.server is not None, "a runner that is set up has a server"
-        logs: dict[str, Any] = {"access_log": None, "logger": RequestLog(log)}
-        handler = partial(
+        log_options: dict[str, Any] = {"access_log": None, "logger": RequestLog(log)}
+        new_protocol = partial(
             MeteredHandler,
             self._runner.server,
             loop=context.control.loop,
             keepalive_timeout=IDLE_S,
             auto_decompress=False,  # a small compressed body could expand without limit
-            **logs,
+            **log_options,
         )
-        self._connections.open(listener, tls, handler, self._hand_over)
+        self._connections.open(listener, tls, new_protocol, self._hand_over)
         # A crash while enforcing the limits stops the service. A crash while updating the dashboard
         # is only logged.
         self._enforcing = start_task(self._enforce_limits(), on_crash=self._fail)
@@ -375,7 +354,7 @@ class SyncerService:
             why = self.bill.over_limit()
             if why and driver.phase == TRAINING:
                 driver.context.control.ask(driver.stop_run, why)
-            elif why and driver.phase in ("starting", INITIAL):
+            elif why and driver.phase in ("starting", INITIAL):  # there is nothing to merge yet
                 self._fail(SyncerError(f"no site has brought a model yet, and {why}"))
             for upload_key in driver.uploads.forget_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *upload_key)
@@ -390,21 +369,9 @@ class SyncerService:
             except Refusal:
                 return  # the service is stopping
             self.history.add(status)
-            self._log_health(status["health"])
+            self._health_log.update(status["health"])
             if self.history.needs_saving:
                 await context.workers.work(self.history.save)
-
-    def _log_health(self, health: HealthStatus) -> None:
-        """Log a problem if it persists, and again when it ends."""
-        state, why = health["state"], health["why"]
-        is_wrong = state in (DEGRADED, STOPPED)
-        text = f"{state}: {why}".replace("\n", "\n  ") if is_wrong else ""
-        kind = re.sub(r"\d+", "", text)  # the same problem, even if its numbers change
-        if kind == self._last_problem or (is_wrong and health["for_s"] < MIN_PROBLEM_S):
-            return
-        self._last_problem = kind
-        if self._health_throttle.allows(kind):  # a bad link may come and go
-            log.log(logging.WARNING if is_wrong else logging.INFO, "the run is %s", text or state)
 
     # ------------------------------------------------------------ stopping
 
@@ -443,18 +410,11 @@ class SyncerService:
         await self._connections.break_off()
 
 
-def _is_placed_elsewhere(blobs: Blobs, placement: str) -> bool:
-    """Whether `atoll up` started this syncer, but has since chosen another placement."""
-    if not placement:
-        return False
-    current = documents.load(blobs, documents.PLACEMENT)
-    return current not in (b"", placement.encode())
-
-
-def _connect_to_ray(address: str, is_shared: bool) -> None:
+def _connect_to_ray(address: str, uses_mailbox: bool) -> None:
+    """Join a Ray cluster for the mergers. Learners can't connect to mergers there."""
     from atoll.syncer.merger.on_ray import connect
 
-    if not is_shared:
+    if not uses_mailbox:
         raise SyncerError(
             "with [service] ray, tiles travel through a bucket or a shared folder: put the run "
             "there with `atoll init --at` or `atoll move`"

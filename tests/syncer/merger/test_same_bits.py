@@ -55,7 +55,7 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
         files, id = files_of(TILES, "fp32" if into else "int4", values), UploadId(number, 0, into)
         for tile, body in zip(TILES, files, strict=True):
             owner = cast(pool._InProcessMerger, mergers.mergers[tile.owner(num_mergers)]).merger
-            owner.keep(id, tile.number, as_uint8(body), is_protected=False)
+            owner.uploads.keep(id, tile.number, as_uint8(body), is_protected=False)
         checked = mergers.check(id, tuple(map(tile_digest, files)), ())
         assert not checked.missing
         return checked.saved

@@ -188,7 +188,7 @@ def test_sender_that_stalls_is_closed_and_counted(
     (file,) = client.files(pseudo_gradient, torch.ones(128))
     before = service.counts.bytes_in
     with monkeypatch.context() as patch:
-        patch.setattr(server, "STALL_S", 1.0)
+        patch.setattr("atoll.syncer.merger.client.STALL_S", 1.0)
         with announce(client.port, f"PUT {LANE}{place(pseudo_gradient)}/0", len(file)) as slow:
             slow.sendall(file[:100])
             assert is_closed(slow)

@@ -30,8 +30,8 @@ from atoll.core.troubles import ANOTHER_MODEL
 from atoll.syncer import Refusal
 from atoll.syncer.api.commands import Call, Command, Result
 from atoll.syncer.api.reception import Reception
+from atoll.syncer.capacity import layout_refusal
 from atoll.syncer.model_files import SavedFiles
-from atoll.syncer.recovery import layout_refusal
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
 
 LARGE_BODIES = 4

@@ -9,7 +9,8 @@ A learner gets a new *incarnation* each time it joins, and its *pass* is the acc
 its invite. Each tile of an upload (`tile_gate.py`) and its final commit (`transfers.py`) are
 resolved here, so an upload that can't be used is refused at its first tile.
 
-Everything here runs on the control thread.
+The *core* is the state machine that makes the syncer's decisions, and `open_run().state` is its
+state. Everything here runs on its thread, the control thread.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ STATUS_OF_CODE = {"closed": 410, "counted": 410, "non_finite": 422}
 """The HTTP status for a rejected pseudo-gradient, by the reason's code. The default is 409."""
 
 _PSEUDO_GRADIENT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
+"""Matches learner.incarnation.number, such as `anna.2.17`, without leading zeros."""
 NUMBER = re.compile(r"[0-9]{1,9}\Z")
 
 
@@ -74,25 +76,26 @@ class TransferTargets:
         self._context = reception.driver.context
 
     def resolve(
-        self, pass_: Pass, claimed: str, id_text: str | None, fragment_text: str
+        self, pass_: Pass, claimed_name: str, id_text: str | None, fragment_text: str
     ) -> UploadTarget:
         """Resolve an upload's path. Raises Refusal if the upload can never be used. For version 0,
-        `id_text` is None, and the sender is the learner that the request claims to be from
-        (`claimed`).
+        `id_text` is None, and the sender is the learner that the request names (`claimed_name`).
         """
         fragment = self.parse_fragment(fragment_text)
         if id_text is None:
-            return self._initial_target(pass_, claimed, fragment)
+            return self._initial_target(pass_, claimed_name, fragment)
         return self._pseudo_gradient_target(pass_, id_text, fragment)
 
-    def _initial_target(self, pass_: Pass, claimed: str, fragment: int) -> UploadTarget:
+    def _initial_target(self, pass_: Pass, claimed_name: str, fragment: int) -> UploadTarget:
         """The target for an upload of a fragment's initial weights (version 0)."""
-        if fragment in self._driver.open_run().parameters.chains:
+        is_saved = fragment in self._driver.open_run().parameters.chains
+        if is_saved:
             return UploadTarget(PseudoGradientId("", 0, 0), fragment, "", is_done=True)
-        if pass_.allows(Role.OPERATOR) and not claimed:  # it continues an earlier run's model
+        if pass_.allows(Role.OPERATOR) and not claimed_name:
+            # The run's operator, not a learner, uploads an earlier run's model to continue it.
             id = PseudoGradientId("(version 0 from the operator)", 0, 0)
             return UploadTarget(id, fragment, "", is_done=False)
-        initialiser = self._initialiser(claimed)
+        initialiser = self._initialiser(claimed_name)
         learner = initialiser.name
         _check_name(pass_, learner)
         self._reception.check_invite(learner, pass_)
@@ -109,23 +112,24 @@ class TransferTargets:
             )
         id = PseudoGradientId(match[1], int(match[2]), int(match[3]))
         _check_name(pass_, id.learner)
-        is_done = driver.uploads.find((id, fragment)) is None and self._is_merged(id, fragment)
+        is_in_memory = driver.uploads.find((id, fragment)) is not None
+        is_done = not is_in_memory and self._is_merged_or_refuse(id, fragment)
         if not is_done:
             self._reception.check_invite(id.learner, pass_)
         return UploadTarget(id, fragment, id.learner, is_done)
 
-    def _initialiser(self, claimed: str) -> Member:
-        """The learner that is sending version 0: `claimed`, or the learner that the core chose if
-        the request names none. Raises Refusal unless the core asked that learner for the initial
-        weights.
+    def _initialiser(self, claimed_name: str) -> Member:
+        """The learner that is sending version 0: `claimed_name`, or the learner that the core
+        chose if the request names none. Raises Refusal unless the core asked that learner for the
+        initial weights.
         """
         state = self._driver.open_run().state
-        member = state.roster.present(claimed or state.initialiser)
+        member = state.roster.present(claimed_name or state.initialiser)
         if member is None or not state.is_asked_for_initial(member):
             raise Refusal(409, "not_initialiser", "it wasn't asked for the initial weights")
         return member
 
-    def _is_merged(self, id: PseudoGradientId, number: int) -> bool:
+    def _is_merged_or_refuse(self, id: PseudoGradientId, fragment: int) -> bool:
         """For a pseudo-gradient that isn't in memory: True if it was merged, False if it should be
         uploaded.
 
@@ -133,16 +137,16 @@ class TransferTargets:
         pseudo-gradient's ID is known at this point. The core does the full check when the
         pseudo-gradient arrives (`core/method/admission.py`).
         """
-        fate = self._driver.uploads.fate((id, number))  # why it was dropped, if that was recent
+        fate = self._driver.uploads.fate((id, fragment))  # why it was dropped, if that was recent
         if fate == MERGED:
             return True
         if fate is not None:
             raise rejection_error(fate)
         state = self._driver.open_run().state
-        fragment = state.fragments[number]
+        fragment_state = state.fragments[fragment]
         member = state.roster.members.get(id.learner)
-        if fragment.has_merged(id):  # this one, or a later one of the same learner
-            last_merged = fragment.marks[id.learner]
+        if fragment_state.has_merged(id):  # this one, or a later one of the same learner
+            last_merged = fragment_state.marks[id.learner]
             if last_merged.number == id.number:
                 return True
             raise rejection_error(
@@ -150,8 +154,8 @@ class TransferTargets:
             )
         if member is None or member.incarnation != id.incarnation:
             raise rejection_error(Reason(LIFE_OVER, f"{id} is from before {id.learner} rejoined"))
-        if fragment.final:
-            raise rejection_error(Reason("closed", f"fragment {number} has had its last merge"))
+        if fragment_state.final:
+            raise rejection_error(Reason("closed", f"fragment {fragment} has had its last merge"))
         return False
 
     def reserve(self, target: UploadTarget, pass_: Pass) -> Reserved:
@@ -162,12 +166,13 @@ class TransferTargets:
         if reserved is not None:
             return reserved
         if target.is_initial:  # it needs no memory, because its tiles go straight to the store
-            return uploads.open(key, 0, into=self._context.log.new_name(target.fragment, 0, ALL))
+            full_copy_name = self._context.log.new_name(target.fragment, version=0, form=ALL)
+            return uploads.open(key, num_bytes=0, into=full_copy_name)
         num_bytes = bytes_of(self.tiles_of(target.fragment), self._context.settings.uplink)
         try:
             return uploads.open(key, num_bytes, guest=pass_.name if pass_.is_guest else "")
         except Refusal as refused:
-            # The core only frees memory for trusted learners.
+            # Ask the core to free memory, but not for a guest (an untrusted learner).
             if refused.code == "memory" and not pass_.is_guest:
                 self._context.control.ask(self._driver.open_run().tell, ev.OutOfMemory())
             raise
@@ -205,6 +210,7 @@ def parse_index(what: str, text: str, count: int) -> int:
 
 
 def _check_name(pass_: Pass, learner: str) -> None:
+    """Raise Refusal unless the invite may be used under this learner's name."""
     if not pass_.admits(learner):
         text = f"this invite is for {pass_.name}, so it can't be used by {learner}"
         raise Refusal(403, "name", text)

@@ -6,7 +6,19 @@ The bytes never pass through here, and `tile_gate.py` authorizes the requests fo
 **An upload** is a pseudo-gradient, or version 0 (the initial weights), of one fragment. The learner
 sends all tiles, and then a *commit* with their digests. `commit` has the mergers check what has
 arrived, and lists any missing tiles. An empty response means that the core has the pseudo-gradient,
-or that version 0 is in the log. The upload's reservation is then `sealed`.
+or that version 0 is in the log. The *core* is the syncer's state machine, and the *log* its durable
+record. What a commit does depends on the state of the upload's `Reserved` entry:
+
+    state       how to tell             a commit                          next state
+    receiving   none of the below       starts `_check`                   checking
+    checking    `reserved.checking`     waits for the same check          sealed, or receiving
+    sealed      `reserved.sealed`       succeeds at once                  done, or rejected
+    done        `target.is_done`        succeeds at once
+    rejected    `uploads.fate` is set   is refused by `targets.resolve`
+
+A pseudo-gradient is *sealed* while it waits for its merge. In the last two states, its reservation
+has been dropped, and its *fate* says why: merged, or the reason for the rejection. Version 0 is
+dropped right after its check, and `sealed` then decides about its files (`_commit_initial`).
 
 **A download** begins with `chain`, which lists the files that make up the newest version.
 
@@ -58,8 +70,9 @@ from atoll.tensors.tiles import bytes_of
 from atoll.threads import log_crash, start_task
 
 COMMIT_BYTES = 1 << 16
+"""The size limit for a commit, apart from its digests."""
 DIGEST_BYTES = 40
-"""The size limit for a commit is `COMMIT_BYTES`, plus this for each tile."""
+"""How much each tile adds to that limit."""
 READING_S = 10.0
 """How long a commit waits for the mergers to read a bucket. After that, the learner asks again."""
 
@@ -71,9 +84,13 @@ class TransferDesk:
 
     def __init__(self, reception: Reception) -> None:
         self._reception = reception
+        """Knows the learners' invites, and counts their traffic."""
         self._driver = reception.driver
+        """Has the run with its core, the reservations of uploads, and the mergers."""
         self._context = reception.driver.context
+        """The syncer's settings, log and worker threads."""
         self._control = self._context.control
+        """The event loop on which the core runs. `answer` queues a call, and awaits its result."""
         self._targets = TransferTargets(reception)
         self._initial_lock = threading.Lock()
         """Held while version 0 of a fragment is logged, because the first complete one wins."""
@@ -127,12 +144,13 @@ class TransferDesk:
 
     def _check_tokens(self, pseudo_gradient: PseudoGradient, pass_: Pass) -> None:
         """Raise Refusal if a pseudo-gradient claims more tokens than its pass allows."""
-        allowed_tokens = pass_.tokens * pseudo_gradient.steps  # 0 means that there is no limit
+        max_step_tokens = pass_.tokens  # 0 means that there is no limit
+        allowed_tokens = max_step_tokens * pseudo_gradient.steps
         if 0 < allowed_tokens < pseudo_gradient.tokens:
             step_tokens = pseudo_gradient.tokens / max(1, pseudo_gradient.steps)
             text = (
                 f"it claims {step_tokens:,.0f} tokens per step, but its invite "
-                f"allows {pass_.tokens:,}: make one with a higher limit using "
+                f"allows {max_step_tokens:,}: make one with a higher limit using "
                 "`atoll invite --step-tokens`"
             )
             self._context.notes.blame(pseudo_gradient.id.learner, Reason(MISCOUNTED, text))
@@ -166,40 +184,44 @@ class TransferDesk:
                 return Committed(checked.missing)
             if context.in_bucket:
                 self._count_bucket_upload(reserved, target, checked)
-            if pseudo_gradient is None:
+            if pseudo_gradient is None:  # version 0
                 await self._commit_initial(reserved, checked)
             else:
                 reserved.sealed = True
                 await self._control.answer(self._hand_to_core, pseudo_gradient, checked, pass_)
             return Committed()
         except MergerFailed as error:
-            if pseudo_gradient is None:
+            if pseudo_gradient is None:  # version 0 can't be repaired tile by tile, so start over
                 uploads.drop(reserved.key)
             raise Refusal(507, "disk", str(error), retry_s=5) from error
         except MergerLost as error:
             raise unavailable_error(f"the syncer is starting again: {error}") from error
         finally:
             reserved.checking = None
-            reserved.touched_s = time.monotonic()
+            reserved.touched_s = time.monotonic()  # so that it isn't dropped as idle
 
     def _count_bucket_upload(
         self, reserved: Reserved, target: UploadTarget, checked: Checked
     ) -> None:
-        """Count the traffic of an upload through the bucket, for which no merger saw requests. A
-        pseudo-gradient's size follows from its codec. For version 0, count the saved files.
-        """
-        tiles = self._targets.tiles_of(target.fragment)
-        sizes = [bytes_of(tiles, codec) for codec in checked.codecs]
-        num_bytes = max(sizes, default=reserved.num_bytes) + checked.saved.num_bytes
+        """Count the traffic of an upload through the bucket, for which no merger saw requests."""
+        if target.is_initial:
+            num_bytes = checked.saved.num_bytes
+        else:  # the size follows from the codec; a fragment of only buffers reports none
+            tiles = self._targets.tiles_of(target.fragment)
+            sizes = [bytes_of(tiles, codec) for codec in checked.codecs]
+            num_bytes = max(sizes, default=reserved.num_bytes)
         self._reception.count_traffic(target.learner, received=num_bytes)
 
     def _hand_to_core(self, pseudo_gradient: PseudoGradient, checked: Checked, pass_: Pass) -> None:
         """Hand a complete pseudo-gradient to the core. Raises Refusal if it isn't needed."""
         defect = "" if checked.is_finite else "non_finite"
-        if checked.codecs - {codec_of(pseudo_gradient.coding, self._context.settings.uplink)}:
+        claimed_codec = codec_of(pseudo_gradient.coding, self._context.settings.uplink)
+        if checked.codecs - {claimed_codec}:
             # It must use the codec it claims: fewer bits are judged more leniently.
             defect = "malformed"
         self._reception.note_pass(pseudo_gradient.id.learner, pass_)
+        # The core answers `Refuse` if it doesn't take the upload, and `Discard` if it won't be
+        # merged. The driver has already dropped a discarded one.
         # A duplicate counts as a success: the learner may have missed our first response.
         for effect in self._driver.open_run().tell(ev.UploadArrived(pseudo_gradient, defect)):
             if isinstance(effect, fx.Refuse) and effect.reason.code != "duplicate":
@@ -240,7 +262,9 @@ class TransferDesk:
     # ------------------------------------------------------------ versions
 
     async def chain(self, call: Call) -> Result:
-        """List the files of a fragment's newest version, for a reader that has version `?base=`."""
+        """List the files of a fragment's newest version, for a reader that has version `?base=`.
+        A base of -1 means that it has none.
+        """
         fragment, base = call.match["fragment"], call.query.get("base", "-1")
         if base != "-1" and not NUMBER.match(base):
             raise Refusal(422, "malformed", f"base {base[:40]!r} is not a version")

@@ -13,10 +13,10 @@ mergers and a fragment of three tiles, a round goes like this:
     GET tiles 0, 1, 2 ────────► lets each request in ───────────► sends 0, 2    sends 1
 
     orders.py     what the syncer and the mergers say to each other
-    pool.py       the syncer's side: starts the mergers, and calls all of them
-    merger.py     one merger
+    pool.py       the syncer's side: starts the mergers, and calls all of them (also `sums.py`)
+    merger.py     one merger; `uploaded_tiles.py` holds what it has received
     momentum.py   its only state, 2 bytes per parameter
-    server.py     its connections to the learners
+    server.py     its connections to the learners; `client.py` reads and writes one
     process.py    a merger as a process, if there is much work; `pipe.py` carries its calls
     on_ray.py     mergers on several machines
 

@@ -3,6 +3,10 @@
 The syncer calls a merger through `MergerCalls`. A merger calls the syncer through `GateCalls`, to
 ask whether it may serve a learner's request for a *tile* (a chunk of a fragment). Mergers may run
 in other processes, so all messages are plain serializable values, and never tensors.
+
+A `Chain` lists the files of a fragment's newest version: a full copy, and an *increment* (change of
+the weights) for each merge since. `Stored` describes one of these, and `Saved` a merger's part of
+it. A *guest* is an untrusted learner. A *lane* is a share of the tiles, with its own connections.
 """
 
 from __future__ import annotations
@@ -24,7 +28,9 @@ class MergerSetup(Struct, frozen=True):
     """All that a merger needs to start. It is merger `number` of `num_mergers`."""
 
     layout: dict[str, Any]
+    """How the model is split into fragments and tiles (`Layout.to_dict`)."""
     uplink: Codec
+    """The codec in which learners usually send pseudo-gradients."""
     number: int
     num_mergers: int
     store: str
@@ -63,22 +69,27 @@ class Checked(Struct, frozen=True):
 
 
 class Measures(Struct, frozen=True):
-    """A merger's part of `trust_records.Sums`, per tile. The syncer adds them up, so that
-    the result doesn't depend on the number of mergers.
+    """What a merger has measured in the uploads of a merge, per tile. The syncer adds up the tiles,
+    so that the result doesn't depend on the number of mergers.
     """
 
     squares: list[list[float]]
+    """Squared norms, as [tile][upload]."""
     products: list[list[list[float]]]
+    """The inner product of each pair of uploads, as [tile][upload][upload]."""
     peaks: list[list[float]]
-    """Each upload's largest absolute value. Empty if only a subset of the values was measured."""
+    """Largest absolute values, as [tile][upload]. Empty if only a subset was measured."""
 
 
 class UploadTerm(Struct, frozen=True):
-    """An upload to merge, with its coefficients from a `trust_records.Verdict`."""
+    """An upload to merge, with its coefficients."""
 
     upload: int
+    """Its `UploadId.number`."""
     parameters: float
+    """Its coefficient in the weighted sum of the pseudo-gradients."""
     buffers: float
+    """Its coefficient in the average of the model's buffers, such as BatchNorm statistics."""
     is_guest: bool
 
 
@@ -108,8 +119,9 @@ class MergerCalls(Protocol):
         """
 
     def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
-        """Compute the norms and inner products of complete uploads. `sample` selects a subset of
-        the values for the products (see `measure.products`).
+        """Compute the norms and inner products of the complete uploads with these numbers. To save
+        time, the products use only one of `SAMPLES` equal parts of each tile: the one with the
+        index `sample`. If that is None, they use all values.
         """
 
     def merge(self, order: MergeOrder) -> Saved:
@@ -134,7 +146,9 @@ class MergerHandle(Protocol):
         """Start one of `MergerCalls`. The future may raise MergerFailed or MergerLost."""
 
     def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
-        """Let the merger serve a connection from which nothing was read. Never blocks."""
+        """Let the merger serve a connection from which nothing was read. Never blocks. `number`
+        identifies the connection, and comes back in `TileRequest.connection`.
+        """
 
     def close(self) -> None:
         """Stop the merger."""
@@ -147,7 +161,9 @@ class TileRequest(Struct, frozen=True):
     """A request that has arrived at a merger. `headers` have lower-case names."""
 
     connection: int
+    """The syncer's number for the connection on which it came."""
     merger: int
+    """The merger's `MergerSetup.number`."""
     method: str
     path: str
     headers: dict[str, str]
@@ -160,6 +176,7 @@ class Denied(Struct, frozen=True, tag=True):
     code: str
     sentence: str
     retry_s: int = 0
+    """The `Retry-After` header; 0 to send none."""
 
 
 class Receive(Struct, frozen=True, tag=True):

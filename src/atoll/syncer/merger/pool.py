@@ -22,7 +22,6 @@ from collections.abc import Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
-from math import fsum
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +42,7 @@ from atoll.syncer.merger.orders import (
     UploadId,
 )
 from atoll.syncer.merger.process import MergerProcess, import_merger
+from atoll.syncer.merger.sums import total_sums
 from atoll.tensors import Layout
 from atoll.tensors.settings import Codec
 from atoll.tensors.trust_records import Sums
@@ -54,6 +54,7 @@ a second of work, and rounds are rarely shorter than two."""
 MIN_THREADS = 3
 """The smallest number of threads per merger, even on one core: they also wait for the disk."""
 PING_S = 1.0
+"""How often the mergers are pinged."""
 START_S = 300.0
 """How long a merger may take to answer its first ping. Importing torch can take a minute."""
 SILENCE_S = 30.0
@@ -69,13 +70,17 @@ class PoolOptions:
     store: str
     """The store's address, with which other processes open it."""
     scratch: Path | None
+    """A local folder for outer momentum that doesn't fit into memory."""
     uplink: Codec
+    """The codec in which learners send pseudo-gradients."""
     num_learners: int
+    """How many learners the run expects."""
     tls: ServerContext | None
     on_ray: bool
     gate: GateCalls
     """Decides about each request that a learner sends to a merger."""
     on_lost: OnCrash
+    """Called with the error if a merger dies or stops answering."""
 
 
 def num_processes(layout: Layout, num_learners: int, num_cores: int) -> int:
@@ -83,8 +88,29 @@ def num_processes(layout: Layout, num_learners: int, num_cores: int) -> int:
     num_expected = max(2, num_learners)  # a lone learner is rarely meant to stay alone
     if num_expected * layout.numel < OWN_PROCESS_TILES * layout.tile_numel:
         return 0
-    power_of_two = 1 << (num_cores.bit_length() - 1)  # so that each gets the same number of lanes
+    # Round the cores down (12 to 8), so that each process gets the same number of lanes.
+    power_of_two = 1 << (num_cores.bit_length() - 1)
     return min(layout.num_lanes, power_of_two)
+
+
+def _setups_for(
+    layout: Layout, options: PoolOptions, num_mergers: int, num_cores: int
+) -> list[MergerSetup]:
+    """A setup for each merger. They get equal shares of this machine's memory and cores."""
+    return [
+        MergerSetup(
+            layout=layout.to_dict(),
+            uplink=options.uplink,
+            number=index,
+            num_mergers=num_mergers,
+            store=options.store,
+            scratch=str(options.scratch or ""),
+            state_bytes=int(machine.STATE_SHARE * machine.memory_bytes() / num_mergers),
+            num_threads=max(MIN_THREADS, num_cores // num_mergers),
+            tls=options.tls.files if options.tls else None,
+        )
+        for index in range(num_mergers)
+    ]
 
 
 class MergerPool:
@@ -94,37 +120,25 @@ class MergerPool:
         self._options = options
         self._layout = layout
         self._closing = threading.Event()
+        """Set when a thread begins to stop the mergers."""
         self._closed = threading.Event()
-        """The first is set when a thread begins to stop the mergers, the second when it is done."""
+        """Set when that thread is done."""
         self._ping_answers: dict[int, str] = {}
-        """Each merger's last answer to a ping: why it is slow, if it is."""
-        cores = machine.num_cores()
-        num_children = num_processes(layout, options.num_learners, cores)
-        num_mergers = num_children or 1
-        setups = [
-            MergerSetup(
-                layout=layout.to_dict(),
-                uplink=options.uplink,
-                number=number,
-                num_mergers=num_mergers,
-                store=options.store,
-                scratch=str(options.scratch or ""),
-                state_bytes=int(machine.STATE_SHARE * machine.memory_bytes() / num_mergers),
-                num_threads=max(MIN_THREADS, cores // num_mergers),
-                tls=options.tls.files if options.tls else None,
-            )
-            for number in range(num_mergers)
-        ]
+        """The last answer to a ping, by the merger's index: why it is slow, if it is."""
         self.mergers: Sequence[MergerHandle] = ()
-        if not options.on_ray and not num_children:
-            self.mergers = [_InProcessMerger(setups[0], options)]
-            return
+        num_cores = machine.num_cores()
+        num_children = num_processes(layout, options.num_learners, num_cores)
+        setups = _setups_for(layout, options, num_children or 1, num_cores)
         if options.on_ray:
             from atoll.syncer.merger.on_ray import start_actors
 
+            # The setup is only a template: each actor gets its own number and thread count.
             self.mergers = start_actors(setups[0], options.blobs)
-        else:
+        elif num_children:
             self.mergers = [MergerProcess(setup, options.gate, self._lost) for setup in setups]
+        else:
+            self.mergers = [_InProcessMerger(setups[0], options)]
+            return  # it can't be lost without the syncer, so it needs no watching
         new_thread("mergers", self._watch, on_crash=self._lost).start()
 
     @property
@@ -152,46 +166,36 @@ class MergerPool:
         finally:
             self._closed.set()
 
-    def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+    def hand_over(self, connection: socket.socket, connection_id: int, lane: int) -> None:
         """Give a learner's connection to the merger that has this lane's tiles."""
-        self.mergers[lane % len(self.mergers)].hand_over(connection, number, lane)
+        self.mergers[lane % len(self.mergers)].hand_over(connection, connection_id, lane)
 
-    def drop(self, upload: int) -> None:
+    def drop(self, upload_number: int) -> None:
         """Tell all mergers to free an upload's memory. This doesn't wait for them."""
         for merger in self.mergers:
-            merger.call("drop", upload)
+            merger.call("drop", upload_number)
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
-        """Check an upload in all mergers, and combine the results. See `MergerCalls`."""
-        found: list[Checked] = self._call("check", upload, digests, files)
-        missing = tuple(sorted(tile for checked in found for tile in checked.missing))
-        saved = sum((checked.saved for checked in found), Saved())
-        codecs = frozenset(codec for checked in found for codec in checked.codecs)
-        is_finite = all(checked.is_finite for checked in found)
+        """Check that all of an upload's tiles have arrived, and have these `digests`. If they were
+        sent through a bucket, `files` has their names there.
+        """
+        per_merger: list[Checked] = self._call("check", upload, digests, files)
+        missing = tuple(sorted(tile for checked in per_merger for tile in checked.missing))
+        saved = sum((checked.saved for checked in per_merger), Saved())
+        codecs = frozenset(codec for checked in per_merger for codec in checked.codecs)
+        is_finite = all(checked.is_finite for checked in per_merger)
         return Checked(missing=missing, is_finite=is_finite, saved=saved, codecs=codecs)
 
     def measure(
-        self, fragment: int, chain: Chain, uploads: tuple[int, ...], sample: int | None, lr: float
+        self, fragment: int, chain: Chain, uploads: tuple[int, ...], subset: int | None, lr: float
     ) -> Sums:
-        """Measure uploads in all mergers, and add up the results for `trust.judge`. `lr` is the
-        outer learning rate. For `sample`, see `MergerCalls`.
+        """Compute the norms and inner products of the uploads with these numbers, in all mergers.
+
+        The inner products use only the part of each tile with the index `subset`, or all values if
+        that is None. `lr` is the outer learning rate.
         """
-        found: list[Measures] = self._call("measure", fragment, uploads, sample)
-        # Each list has one item per tile, from all mergers. A fragment that has only buffers has no
-        # measured tiles, so it gets zeros.
-        zeros = [0.0] * len(uploads)
-        squares = [row for measures in found for row in measures.squares] or [zeros]
-        peaks = [row for measures in found for row in measures.peaks] or [zeros]
-        no_products = [zeros] * len(uploads)
-        products = [rows for measures in found for rows in measures.products] or [no_products]
-        return Sums(
-            squares=_column_sums(squares),
-            products=tuple(_column_sums(rows) for rows in zip(*products, strict=True)),
-            peaks=tuple(max(of_tiles) for of_tiles in zip(*peaks, strict=True)),
-            parameter_squares=chain.full.squares,
-            # While work keeps its direction, each increment is lr times the momentum.
-            momentum_squares=chain.increments[-1].squares / lr**2 if chain.increments else 0.0,
-        )
+        per_merger: list[Measures] = self._call("measure", fragment, uploads, subset)
+        return total_sums(per_merger, len(uploads), chain, lr)
 
     def merge(self, order: MergeOrder) -> Stored:
         """Have all mergers merge their tiles, and return the new increment's files."""
@@ -205,7 +209,7 @@ class MergerPool:
 
     def discard(self, name: str) -> None:
         """Delete the files of a version that will never be in the log. They may fill the disk."""
-        fragment = place_of(name)[0]
+        fragment = place_of(name)[0]  # the name includes the fragment's number
         num_tiles = len(self._layout.tiles[fragment])
         with suppress(StoreError):
             delete_stored(self._options.blobs, files_of(name, num_tiles, len(self.mergers)))
@@ -229,39 +233,25 @@ class MergerPool:
         """Ping the mergers until one is lost. The exception then reaches `_lost`."""
         while not self._closing.wait(PING_S):
             pings = [merger.call("ping") for merger in self.mergers]
-            for number, ping in enumerate(pings):
-                self._await_ping(number, ping)
+            for index, ping in enumerate(pings):
+                self._await_ping(index, ping)
 
-    def _await_ping(self, number: int, ping: Future[Any]) -> None:
+    def _await_ping(self, index: int, ping: Future[Any]) -> None:
         """Record a merger's answer to a ping. Raises MergerLost if it takes too long."""
-        patience_s = SILENCE_S if number in self._ping_answers else START_S
+        patience_s = SILENCE_S if index in self._ping_answers else START_S
         # Count our own waits, not the clock: the whole machine may have been frozen.
         silent_s = 0.0
         while not wait([ping], PING_S).done:
             silent_s += PING_S
             if silent_s >= patience_s:
-                raise MergerLost(f"merger {number} hasn't answered for {silent_s:.0f} s")
-        self._ping_answers[number] = ping.result()
+                raise MergerLost(f"merger {index} hasn't answered for {silent_s:.0f} s")
+        self._ping_answers[index] = ping.result()
 
     def _lost(self, error: Exception) -> None:
         """Report a lost merger, and stop the other mergers so that no call waits for them."""
         if not self._closing.is_set():
             self._options.on_lost(error)
             self._stop()
-
-
-def _column_sums(rows: Sequence[Sequence[float]]) -> tuple[float, ...]:
-    """The sum of each column. It is rounded only once, so the order of the rows doesn't matter."""
-    if len(rows) == 1:
-        return tuple(rows[0])
-    return tuple(_sum(column) for column in zip(*rows, strict=True))
-
-
-def _sum(values: Sequence[float]) -> float:
-    try:
-        return fsum(values)
-    except ValueError:  # products of huge values overflow in both directions
-        return float("nan")
 
 
 class _InProcessMerger:

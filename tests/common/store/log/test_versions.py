@@ -94,7 +94,7 @@ class Run:
         upload, digests = UploadId(next(self.numbers), 0), tuple(map(tile_digest, files))
         for tile, body in zip(TILES, files, strict=True):
             merger = self.mergers[tile.owner(len(self.mergers))]
-            merger.keep(upload, tile.number, as_uint8(body), is_protected=False)
+            merger.uploads.keep(upload, tile.number, as_uint8(body), is_protected=False)
         found = [each.check(upload, digests, ()) for each in self.mergers]
         assert not any(each.missing for each in found)
         return upload.number, all(each.is_finite for each in found)
