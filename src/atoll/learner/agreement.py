@@ -12,8 +12,7 @@ fails in any. `ranks.exchange(value)` gathers a value from each, so `[0]` is tha
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf, prod
 from typing import NamedTuple
@@ -21,22 +20,16 @@ from typing import NamedTuple
 import msgspec
 from torch import Tensor
 
-from atoll.common.links import LinkBrokenError, LinkError, RefusedError
+from atoll.common.links import LinkError
 from atoll.common.links.endpoint import Endpoint
-from atoll.common.protocol import site
 from atoll.common.protocol.model_files import ModelFiles
-from atoll.core import problems
-from atoll.core.explain import explain
-from atoll.errors import is_temporary
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.errors import JoinError
-from atoll.learner.first_contact import OTHER_INVITE, FirstContact
+from atoll.learner.first_contact import contact_syncer
 from atoll.learner.local_model import LocalModel
 from atoll.learner.model_files import files_of
 from atoll.learner.run_terms import RunTerms
-from atoll.learner.scaled_steps import (
-    rate_ceiling,
-)
+from atoll.learner.scaled_steps import rate_ceiling
 from atoll.tensors import Layout, first_difference
 from atoll.tensors.frozen_digest import digest
 from atoll.tensors.shards import shape_of
@@ -54,7 +47,7 @@ class AgreedRun:
     files: ModelFiles
     """The config and tokenizer files for exporting the model."""
     rate_ceiling: float
-    """The highest learning rate to which the run's factor may raise Adam's (`scaled_steps.py`)."""
+    """A run may multiply Adam's learning rate by a factor, but not to more than this."""
 
 
 class _RunInfo(NamedTuple):
@@ -73,7 +66,9 @@ msgspec.json.Decoder(_RunInfo)  # msgspec may crash if two threads race to first
 def agree_on_run(
     ranks: Ranks | Alone, local: LocalModel, endpoint: Endpoint | None, until_s: float
 ) -> AgreedRun:
-    """Get the run's settings, and make sure that every process has the run's layout."""
+    """Get the run's settings, and make sure that every process has the run's layout. `until_s`
+    is the deadline for reaching the syncer, on the monotonic clock.
+    """
     answer = ranks.exchange(ranks.agreed(lambda: _ask_syncer(local, endpoint, until_s)))[0]
     info = msgspec.convert(answer, _RunInfo)
     terms = info.terms
@@ -85,6 +80,7 @@ def agree_on_run(
     run_digests, files = ranks.agreed(lambda: _send_model(local, layout, terms, endpoint, until_s))
     # Use the run's digests from now on. They differ if its base model has another dtype.
     layout = replace(layout, frozen_digests=ranks.exchange(run_digests)[0])
+    # A learning-rate factor that the user has set in the run file applies without a ceiling.
     ceiling = inf if terms.is_factor_fixed else rate_ceiling(layout)
     return AgreedRun(
         name=info.name,
@@ -103,11 +99,12 @@ def _ask_syncer(local: LocalModel, endpoint: Endpoint | None, until_s: float) ->
         return None
     with contact_syncer(endpoint, until_s) as syncer:
         # We can't tell which plain tensors are embeddings, so ask the run's layout.
-        run_layout = None if local.params is None else syncer.layout()
+        has_plain_tensors = local.params is not None
+        run_layout = syncer.layout() if has_plain_tensors else None
         specs = () if run_layout is None else run_layout.tensors
         embeddings = [spec.name for spec in specs if spec.kind == "embedding"]
         numel = sum(prod(shape_of(tensor)) for tensor in local.tensors().values())
-        terms = syncer.terms().for_model(numel)
+        terms = syncer.terms().for_model(numel)  # chooses the number of fragments, if still open
         return msgspec.to_builtins(_RunInfo(endpoint.run, endpoint.run_id, terms, embeddings))
 
 
@@ -185,28 +182,3 @@ def _digests(ranks: Ranks | Alone, frozen: Mapping[str, Tensor]) -> dict[str, st
 
     by_name = ChainMap(*ranks.exchange(ranks.agreed(own_digests)))
     return {name: by_name[name] for name in frozen}
-
-
-@contextmanager
-def contact_syncer(endpoint: Endpoint, until_s: float) -> Iterator[FirstContact]:
-    """A connection to the syncer. Errors inside the block become a JoinError."""
-    try:
-        with closing(FirstContact(endpoint, until_s)) as syncer:
-            yield syncer
-    except (LinkError, ValueError) as error:
-        raise join_error(endpoint.run, endpoint, error) from None
-
-
-def join_error(
-    run: str, endpoint: Endpoint | None, why: str | Exception, retryable: bool = False
-) -> JoinError:
-    """Build the JoinError to raise. It names the run, the address and the fix, if known."""
-    # The message of a broken link already has the address.
-    at = "" if endpoint is None or isinstance(why, LinkBrokenError) else f" at {endpoint}"
-    if isinstance(why, Exception):
-        retryable = is_temporary(why)
-    if isinstance(why, LinkBrokenError) and not (endpoint and endpoint.store):
-        why = explain(problems.SyncerUnreachable(str(why)), site.audience())
-    elif isinstance(why, RefusedError) and why.status == 401:
-        why = OTHER_INVITE
-    return JoinError(f"can't join run {run!r}{at}: {why}", retryable)

@@ -13,13 +13,12 @@ leases that it asks for in advance.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from atoll.core.arithmetic import ceil_div
 from atoll.core.workload.lease_reader import LeaseReader
@@ -32,18 +31,6 @@ FIRST_LEASE_S = 10.0
 """How long to wait for the first leases."""
 RESERVE_STEPS = 4
 """With several processes, a lease takes about this many steps to arrive."""
-_ORDER_OPTIONS = (
-    "batch_size",
-    "shuffle",
-    "sampler",
-    "batch_sampler",
-    "drop_last",
-    "in_order",
-    "generator",
-)
-"""DataLoader options that decide the order of the samples. The loop can't set them."""
-_KEPT_OPTIONS = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
-"""Options that are copied from the loop's own DataLoader."""
 log = logging.getLogger("atoll.learner")
 
 
@@ -65,17 +52,22 @@ class SharedSamples:
     """Draws sample indices from this site's leases, or in the site's own order if it has none."""
 
     def __init__(self, channel: Channel, run_order: EpochOrder, own_order: EpochOrder):
-        self._channel, self._run_order, self._own_order = channel, run_order, own_order
-        """The shuffled order that leases refer to, and this site's private one."""
+        self._channel = channel
+        """Has the syncer's latest news, including this site's leases, in `progress`."""
+        self._run_order = run_order
+        """The shuffled order that leases refer to. All sites have the same."""
+        self._own_order = own_order
+        """This site's private order, for when it has no leases."""
         self._num_own = 0
         """How many samples were drawn outside of leases: the position in `_own_order`."""
         self.is_used = False
         """Whether any sample has been drawn."""
         self._is_repeating = False
+        """Whether the leases weren't enough for the last draw."""
         self.reader = LeaseReader()
         """Remembers how far the leases have been read."""
         self.num_ahead = 0
-        """How many leases to ask for in advance; 0 if the run doesn't lease out this dataset."""
+        """How many leases to ask for in advance. At least 1 once `reserve` has been called."""
 
     @property
     def num_samples(self) -> int:
@@ -83,13 +75,19 @@ class SharedSamples:
         return self._run_order.size
 
     @property
+    def is_leased(self) -> bool:
+        """Whether the run leases out this dataset to the site. If so, `reserve` has been called."""
+        return self.num_ahead != 0
+
+    @property
     def repeats(self) -> int:
         """How many samples were drawn in the site's own order because the leases had run out."""
-        return self._num_own if self.num_ahead else 0
+        return self._num_own if self.is_leased else 0
 
     def reserve(self, num_samples: int) -> None:
         """From now on, ask for enough leases in advance to cover `num_samples`."""
-        num_leases = ceil_div(num_samples, self._channel.progress.lease_items)
+        samples_per_lease = self._channel.progress.lease_items
+        num_leases = ceil_div(num_samples, samples_per_lease)
         self.num_ahead = min(MOST_AHEAD, 1 + num_leases)
 
     def has_reserve(self) -> bool:
@@ -101,7 +99,7 @@ class SharedSamples:
         self.is_used = True
         num_samples = batch_size * group.num_groups
         leased = (
-            self.reader.draw(self._channel.progress.leases, num_samples) if self.num_ahead else []
+            self.reader.draw(self._channel.progress.leases, num_samples) if self.is_leased else []
         )
         positions = [(self._run_order, position) for position in leased]
         # Fill up the batch from the site's own order.
@@ -125,7 +123,7 @@ class SharedSamples:
 
     def _note_repeating(self, is_repeating: bool) -> None:
         """Log when the leases run out or come back. When they run out, double the reserve."""
-        if not self.num_ahead or self._channel.progress.must_stop:  # no leases are expected
+        if not self.is_leased or self._channel.progress.must_stop:  # no leases are expected
             return
         if is_repeating and not self._is_repeating:
             self.num_ahead = min(MOST_AHEAD, 2 * self.num_ahead)
@@ -141,7 +139,10 @@ class SharedSamples:
 
 
 def reserve_for(loader: DataLoader[Any], batch_samples: int, batches_per_step: int = 1) -> int:
-    """How many leased samples a loader needs in advance, so that it never runs out."""
+    """How many leased samples a loader needs in advance, so that it never runs out: those that it
+    prefetches, and those that are trained until a new lease arrives. `batch_samples` is the size of
+    one batch in all processes together.
+    """
     num_prefetched = 1 + loader.num_workers * (loader.prefetch_factor or 0)
     return batch_samples * (num_prefetched + RESERVE_STEPS * batches_per_step)
 
@@ -164,6 +165,7 @@ class DataStream:
     """Which of the streams this is, counted from 0."""
     _group: DataGroup
     _should_continue: Callable[[], bool]
+    """Returns False once the loop has to stop."""
 
     def read(self, source: Iterable[Any]) -> Iterator[Any]:
         """Yield items from `source` until it or the run ends. If the site has n data-parallel
@@ -173,42 +175,7 @@ class DataStream:
         one_per_group = list(islice(items, num_groups))
         if len(one_per_group) < num_groups:
             raise DataError(f"stream {self.index} is empty: there is nothing to train on")
+        # An incomplete last round is dropped, so that all processes take equally many steps.
         while len(one_per_group) == num_groups and self._should_continue():
             yield one_per_group[self._group.group]
             one_per_group = list(islice(items, num_groups))
-
-
-def loader_options(
-    data: Any, batch_size: int, options: Mapping[str, Any], seed: int
-) -> tuple[Any, int, dict[str, Any]]:
-    """Check the arguments of `learner.batches`. Returns the dataset, the batch size, and the
-    options for its DataLoader.
-
-    If `data` is a DataLoader, its options are reused, except for those that affect the order of the
-    samples. `seed` seeds the workers.
-    """
-    chosen = {key: value for key, value in options.items() if value is not None}
-    for key in _ORDER_OPTIONS:
-        if key in chosen:
-            raise DataError(
-                f"you can't set {key} here, because the run decides the order of the items"
-            )
-    if isinstance(data, DataLoader):
-        kept = {key: getattr(data, key) for key in _KEPT_OPTIONS} | {"collate_fn": data.collate_fn}
-        num_workers = chosen.pop("num_workers", 0) or data.num_workers
-        if num_workers:
-            kept["prefetch_factor"] = data.prefetch_factor
-        chosen = {**kept, "num_workers": num_workers, **chosen}
-        data, batch_size = data.dataset, batch_size or data.batch_size or 0
-    is_map_style = hasattr(data, "__getitem__") and hasattr(data, "__len__")
-    if isinstance(data, IterableDataset) or not is_map_style:
-        raise DataError(
-            f"{type(data).__name__} has no length or can't be indexed, so it can't be shared: use "
-            "a map-style dataset, or learner.streams for streams"
-        )
-    if batch_size < 1:
-        raise DataError(f"batch_size = {batch_size}: it has to be 1 or more")
-    if len(data) < 1:
-        raise DataError("the dataset is empty")
-    # Without its own generator, a DataLoader uses torch's global RNG.
-    return data, batch_size, chosen | {"generator": torch.Generator().manual_seed(seed)}

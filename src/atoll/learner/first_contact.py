@@ -11,6 +11,8 @@ import json
 import logging
 import random
 import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 
 import msgspec
 
@@ -26,6 +28,8 @@ from atoll.common.protocol.sanitize import model_files_in
 from atoll.core import problems
 from atoll.core.backoff import next_pause_s
 from atoll.core.explain import explain
+from atoll.errors import is_temporary
+from atoll.learner.errors import JoinError
 from atoll.learner.run_terms import RunTerms, terms_from
 from atoll.tensors import Layout, first_difference
 
@@ -133,3 +137,28 @@ class FirstContact:
         if isinstance(error, LinkBrokenError) and not self.endpoint.store:  # add network advice
             why = explain(problems.SyncerUnreachable(why), site.audience())
         log.warning("waiting for the syncer until %s: %s", until, why)
+
+
+@contextmanager
+def contact_syncer(endpoint: Endpoint, until_s: float) -> Iterator[FirstContact]:
+    """A connection to the syncer. Errors inside the block become a JoinError."""
+    try:
+        with closing(FirstContact(endpoint, until_s)) as syncer:
+            yield syncer
+    except (LinkError, ValueError) as error:
+        raise join_error(endpoint.run, endpoint, error) from None
+
+
+def join_error(
+    run: str, endpoint: Endpoint | None, why: str | Exception, retryable: bool = False
+) -> JoinError:
+    """Build the JoinError to raise. It names the run, the address and the fix, if known."""
+    # The message of a broken link already has the address.
+    at = "" if endpoint is None or isinstance(why, LinkBrokenError) else f" at {endpoint}"
+    if isinstance(why, Exception):
+        retryable = is_temporary(why)
+    if isinstance(why, LinkBrokenError) and not (endpoint and endpoint.store):
+        why = explain(problems.SyncerUnreachable(str(why)), site.audience())
+    elif isinstance(why, RefusedError) and why.status == 401:
+        why = OTHER_INVITE
+    return JoinError(f"can't join run {run!r}{at}: {why}", retryable)

@@ -41,7 +41,7 @@ from atoll.common.protocol.invite import Invite
 from atoll.core.plans import Plan
 from atoll.core.reasons import SUSPENDED
 from atoll.errors import is_temporary
-from atoll.learner.agreement import AgreedRun, agree_on_run, contact_syncer, join_error
+from atoll.learner.agreement import AgreedRun, agree_on_run
 from atoll.learner.assembly import (
     hook_optimizers,
     make_membership,
@@ -55,6 +55,7 @@ from atoll.learner.distributed.weights import reshard
 from atoll.learner.distributed.zero import set_accumulation
 from atoll.learner.driver import LearnerDriver
 from atoll.learner.errors import JoinError, short_traceback
+from atoll.learner.first_contact import contact_syncer, join_error
 from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 import atoll
 from atoll.core.messages import Granted, LearnerReport
 from atoll.core.settings import ProtocolSettings
-from atoll.learner.data import loader_options
+from atoll.learner.dataloader.options import loader_options
 from atoll.learner.errors import DataError
 from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions

@@ -61,7 +61,7 @@ CURVE = "ATOLL_CURVE"
 so that a restart continues the same curve.
 """
 COMMAND = "ATOLL_COMMAND"
-"""The command's words as JSON. The adapter (`learner/adapter/site.py`) quotes them in advice."""
+"""The command's words as JSON. `learner/adapter/command_advice.py` quotes them."""
 MARKS = "ATOLL_MARKS"
 """How the command's placeholders, such as `{batch:8}`, were filled in (`core/placeholders.py`).
 Read by the adapter.

@@ -1,12 +1,13 @@
 """The API for writing an adapter for a trainer. `attach` and unedited loops use it too.
 
     site.py            `Site`: gets the job's assignment, joins, and reports the steps
-    attach.py          drives a `Site` for a hand-written loop, with hooks on model and optimizer
+    attach.py          drives a `Site` for a hand-written loop, with torch hooks
     forwards.py        the hooks on the optimizer's steps and the model's forward passes
     inputs.py          counts and checksums the batches that the model receives
     division_check.py  warns if a batch that should be divided isn't
     final_model.py     fetches the final model for a loop that ends before the run
     own_files.py       gives each site its own output directory
+    command_advice.py  suggests placeholders, such as `{batch:8}`, for the user's command
 
 The caller states the facts about its training as a `Job`; only `unedited/` guesses them.
 `core/job.py` defines `Job`, `Assignment`, and `assign`, which computes one from the other.

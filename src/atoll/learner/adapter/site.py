@@ -8,12 +8,15 @@ For a streaming dataset, each site has a *seat*: a number that decides which of 
 it reads (`dataloader/streams.py`). For a map-style dataset, the `Dealer` chooses them.
 
 Calling `assign` is optional. Without it, the site has no *plan* (a job with its assignment), and
-keeps its own batch. The *supervisor* is `atoll run`, which restarts a crashed site.
+keeps its own batch. The *supervisor* is `atoll run`, which restarts a crashed site. An *unedited
+loop* is a script without any call to Atoll, for which `unedited/any_loop.py` subclasses `Site`.
+
+The imported module `site` isn't this file. It is how a training process talks to its supervisor:
+the environment variables that it gets, and the events that it reports.
 """
 
 from __future__ import annotations
 
-import json
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -33,10 +36,10 @@ from atoll.common.protocol.limits import LONGEST_REMARK
 from atoll.core.batch_slices import WHOLE
 from atoll.core.job import Assignment, Job, assign
 from atoll.core.outcomes import Refused
-from atoll.core.placeholder_advice import for_loop, for_trainer
-from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders, division_of
+from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders
 from atoll.core.plans import Plan, Remarks
 from atoll.learner.adapter import own_files
+from atoll.learner.adapter.command_advice import placeholder_advice
 from atoll.learner.adapter.division_check import DivisionCheck
 from atoll.learner.adapter.final_model import install_final_model, tell_loop_has_ended
 from atoll.learner.adapter.forwards import Forwards, num_tokens
@@ -104,7 +107,7 @@ class Site:
         self._placeholders = NO_PLACEHOLDERS
         """What the launcher has put in for placeholders in the command, such as `{batch:8}`."""
         self._finds_loader = False
-        """Whether the dealer finds the training loader by itself, as in an unedited loop."""
+        """Whether the dealer finds the training loader by itself. An unedited loop sets this."""
         self._best_path = ""
         """The path that was last passed to `note_best`."""
         self._reset_loop_state()
@@ -116,9 +119,10 @@ class Site:
         self._is_over = False
         """Whether `step` has returned False."""
         self._num_steps = 0
-        self._num_batches = 0
+        """How often `step` was called since `join`."""
+        self._num_step_batches = 0
         """How often `begin_batch` was called in the current step."""
-        self._tokens = 0
+        self._step_tokens = 0
         """The tokens that `begin_batch` has counted in the current step."""
         self._num_too_large = 0
         """How many steps in a row had more batches than the assigned accumulation."""
@@ -142,13 +146,14 @@ class Site:
         _check_job(job)
         self._terms = terms = terms_of(self._invite, self._name, self._options)
         same_data = self._options.same_data
-        num_peers = 1 if same_data is None else dist.get_world_size(same_data)
+        # Processes that get the same samples, as in tensor parallelism, count as one replica.
+        processes_per_replica = 1 if same_data is None else dist.get_world_size(same_data)
         self.job = replace(
             job,
             data=replace(job.data, source=job.data.source or os.environ.get(site.DATA_SOURCE, "")),
             epochs=float(job.epochs),
             training=job.training if terms.job.training == "auto" else terms.job.training,
-            replicas=job.replicas or count_processes() // num_peers,
+            replicas=job.replicas or count_processes() // processes_per_replica,
             clipping=float(job.clipping) if 0 < job.clipping < NO_CLIPPING else 0.0,
         )
         self._placeholders = Placeholders.from_text(os.environ.get(site.MARKS, ""))
@@ -179,21 +184,24 @@ class Site:
         self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
         options = _with_checkpoint_in(str(folder), self._options)
         self._runtime = join_with(plan, self._local, self._invite, self._name, options)
+        """The internals of `learner`, which is only their public interface."""
         self.learner = Learner(self._runtime)
         self._plan = plan or Plan()
         self._reset_loop_state()
 
         # Observe what the model receives. Only the first data-parallel process computes checksums.
         group = self._runtime.data_group
-        key = self._runtime.terms.checksum_key if group.group == 0 else ""
-        self._inputs = Inputs(key, self.job.replicas if plan else group.num_groups)
+        is_first_replica = group.group == 0
+        checksum_key = self._runtime.terms.checksum_key if is_first_replica else ""
+        self._inputs = Inputs(checksum_key, self.job.replicas if plan else group.num_groups)
         self._forwards = Forwards(self._runtime, self._inputs)
-        self._division = DivisionCheck(self._plan.job, self._placeholders)
+        self._division_check = DivisionCheck(self._plan.job, self._placeholders)
 
         # Choose this site's samples.
         self._dealer = Dealer(self._runtime, self._plan.job, self._plan.assignment)
         self.learner.hooks.append(self._dealer)  # so that closing the learner removes it
         self._seats: list[StreamSeat] = []
+        """One for each stream that was shared. The last is the current one."""
         return self.learner
 
     def _make_plan(self, steps_done: int) -> Plan | None:
@@ -201,7 +209,8 @@ class Site:
         if self._terms is None:
             return None
         self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
-        advice = _placeholder_advice(self.job, self.assignment, self._terms.protocol.M)
+        num_sites = self._terms.protocol.M
+        advice = placeholder_advice(self.job, self.assignment, num_sites)
         remarks = Remarks(self._guesses, own_files.remarks(), advice[:LONGEST_REMARK])
         return Plan(self.job, self.assignment, remarks)
 
@@ -227,15 +236,15 @@ class Site:
         isn't a `DataLoader`. If the trainer has loaded a checkpoint, it has to restore the stream's
         position itself.
         """
-        seat = self._take_seat(batch_samples=1, num_ahead=0)
+        seat = self._take_seat(batch_samples=1, prefetched_batches=0)
         # A new seat first skips the samples that were trained before a restart.
         if self._plan.job.steps_done:  # the trainer has already skipped them
             seat.skip = 0
         return seat.samples_of(batches)
 
-    def _take_seat(self, batch_samples: int, num_ahead: int) -> StreamSeat:
+    def _take_seat(self, batch_samples: int, prefetched_batches: int) -> StreamSeat:
         """Create the object that picks this site's samples from a new stream."""
-        seat = seat_of(self._runtime, self._plan.assignment, batch_samples, num_ahead)
+        seat = seat_of(self._runtime, self._plan.assignment, batch_samples, prefetched_batches)
         if self._num_steps:  # a new loader for another epoch starts at its beginning
             seat.skip = 0
         self._seats.append(seat)
@@ -256,8 +265,8 @@ class Site:
         and lets Atoll check that the trainer uses the assigned accumulation.
         """
         self.resume()
-        self._num_batches += 1
-        self._tokens += num_tokens(batch)
+        self._num_step_batches += 1
+        self._step_tokens += num_tokens(batch)
         self._inputs.see(batch)
         self._dealer.epochs.begin_batch()
 
@@ -287,11 +296,12 @@ class Site:
         """Record what the model received in this step, for the next report to the syncer."""
         seat = self._seats[-1] if self._seats else None
         # Sites in different epochs may well have the same batches, so salt the checksums.
-        shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.epoch))
+        salt = str(seat.start if seat else self._dealer.epoch)
+        shapes = self._inputs.end_step(salt)
         # Check that the inputs shrink when the site trains on a slice of each batch. That needs a
         # first step with whole batches to compare with, which only an unedited loop has.
         is_sliced = self._finds_loader and self._runtime.run_progress.part != WHOLE
-        self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
+        self._division_check.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self._dealer.slicer.stepped()
         self._runtime.received = self._inputs.received._replace(
             stream_position=seat.position if seat else 0, sliced=self._dealer.slicer.progress
@@ -299,12 +309,12 @@ class Site:
 
     def _counted_tokens(self) -> int:
         """Return the tokens counted since the last step, and reset the count."""
-        tokens, self._tokens = self._tokens, 0
+        tokens, self._step_tokens = self._step_tokens, 0
         return tokens + self._forwards.end_step()
 
     def _check_step(self) -> None:
         """Raise if the trainer doesn't do what it was assigned."""
-        num_batches, self._num_batches = self._num_batches, 0
+        num_batches, self._num_step_batches = self._num_step_batches, 0
         self._num_steps += 1
         if self._terms is None:  # nothing was assigned
             return
@@ -317,6 +327,7 @@ class Site:
         if must_have_read and self._runtime.ignores_leases:
             raise self._adapter_error(NOT_READ)
         assigned = self.assignment.accumulation
+        # Only check a trainer whose accumulation was lowered, since it may have ignored that.
         is_too_large = num_batches > assigned and assigned < self.job.accumulation
         self._num_too_large = self._num_too_large + 1 if is_too_large else 0
         if self._num_too_large == TOO_LARGE_STEPS:
@@ -367,10 +378,9 @@ class Site:
         sites' checkpoints are compared by `loss`, so negate a score for which higher is better.
         """
         if path != self._best_path and math.isfinite(float(loss)):
-            inside = os.path.relpath(path)
-            site.tell_supervisor(
-                "best", f"{float(loss)} {path if inside.startswith('..') else inside}"
-            )
+            relative = os.path.relpath(path)
+            reported = path if relative.startswith("..") else relative
+            site.tell_supervisor("best", f"{float(loss)} {reported}")
         self._best_path = path
 
     @property
@@ -415,38 +425,38 @@ class Site:
         `keep_weights=True` to leave the model as it is, such as when the trainer has just loaded
         its best checkpoint during a `pause`.
         """
-        learner = self._runtime
-        if learner.is_closed:
+        runtime = self._runtime
+        if runtime.is_closed:
             return
-        has_ended_itself = not (self._is_over or learner.notice.is_given)
+        was_told_to_stop = self._is_over or runtime.notice.is_given  # by `step`, or by a signal
         if not keep_weights:
             self.resume()
-            if learner.has_ended:
-                learner.close()
+            if runtime.has_ended:  # the whole run is over
+                runtime.close()
                 return
             self.pause("saving")
         # The model now has the weights to keep, but `close` has to send this learner's own work.
         # `merged` saves the weights to keep, `resume` brings back the learner's own, and the end of
         # the block restores the saved ones.
-        with learner.merged("saving"):
+        with runtime.merged("saving"):
             self.resume()
-            learner.close()
-        if has_ended_itself:
+            runtime.close()
+        if not was_told_to_stop:
             self._after_early_end(keep_weights)
 
     def _after_early_end(self, keep_weights: bool) -> None:
         """The loop has ended before the run. If the sites' loops decide when the run ends, wait for
         the final model, or at least tell the syncer.
         """
-        terms, learner = self._terms, self._runtime
+        terms, runtime = self._terms, self._runtime
         # A run with its own budget goes on without this site, and a guest has no say in the end.
         if terms is None or terms.has_length or terms.is_guest:
             return
         if self.assignment.ends_itself and not keep_weights and count_processes() == 1:
-            install_final_model(learner, self._local, self._invite, self._options)
-        elif not site.is_supervised() and learner.data_group.group == 0:
+            install_final_model(runtime, self._local, self._invite, self._options)
+        elif not site.is_supervised() and runtime.data_group.group == 0:
             # A supervisor would do this when the command exits.
-            tell_loop_has_ended(learner, self._invite)
+            tell_loop_has_ended(runtime, self._invite)
 
 
 def _check_job(job: Job) -> None:
@@ -457,26 +467,6 @@ def _check_job(job: Job) -> None:
         raise JoinError("a length in epochs needs a loader that has a length: give steps instead")
     if job.accumulation < 1 or not (0 <= job.steps < math.inf and 0 <= job.epochs < math.inf):
         raise JoinError("a job's accumulation has to be 1 or more, and its length 0 or more")
-
-
-def _placeholder_advice(job: Job, assignment: Assignment, num_sites: int) -> str:
-    """Suggest placeholders, such as `{batch:8}`, for the user's command. Returns "" if none would
-    help.
-    """
-    if site.COMMAND not in os.environ:
-        return ""
-    words = json.loads(os.environ[site.COMMAND])
-    if assignment.ends_itself:  # a script's own loop
-        return for_loop(words, max(2, num_sites))
-    # A trainer: suggest dividing its batch size, if that divides the work further than dividing its
-    # accumulation has. With two sites, whole batches do nearly as well.
-    may_gain = assignment.batch in ("divided", "no_divisor") and num_sites > 2
-    has_placeholders = site.MARKS in os.environ
-    if not may_gain or not job.data.num_rows or has_placeholders:
-        return ""
-    if division_of(job.data.batch_size, num_sites) > assignment.division:
-        return for_trainer(words, job.data.batch_size)
-    return ""
 
 
 def _with_checkpoint_in(folder: str, options: SiteOptions) -> SiteOptions:

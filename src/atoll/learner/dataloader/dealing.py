@@ -7,6 +7,9 @@ track of which loaders are for training, and runs their samplers with seeds that
     leased   whole batches, from ranges of samples (leases) that the syncer hands out
     sliced   this site's slice of every batch
     own      every batch, shuffled with a seed of this site's own
+
+An *unedited loop* is a script without any call to Atoll, so the dealer has to find its training
+loaders. To *adopt* a loader is to begin providing its batches.
 """
 
 from __future__ import annotations
@@ -62,29 +65,33 @@ class Dealer:
         self._learner, self._job, self._assignment = learner, job, assignment
         self._states = WeakKeyDictionary[DataLoader[Any], LoaderState]()
         """The state of each loader whose batches the dealer provides."""
-        self._main: DataLoader[Any] | None = None
+        self._main_loader: DataLoader[Any] | None = None
         """The loader that the job describes. Other loaders are only shuffled with this site's
         seed.
         """
         self._models: Sequence[nn.Module] = ()
         """The models of an unedited loop, from `follow`; otherwise empty."""
-        self._modes: list[bool] = []
+        self._training_flags: list[bool] = []
         """The models' `training` flags at the first step. A batch is only for training if the flags
         are the same, which also covers loops that train in `eval()` mode."""
-        self._stepped_s = 0.0
+        self._last_step_at_s = 0.0
         """When the last step ended."""
         self._seed_index: int | None = None
-        """See `_choose_seed_index`; None until the first training loader is known."""
+        """Part of the samplers' seeds: 0, unless the site's processes need different seeds to get
+        different batches. None until the first training loader is known."""
         self._num_adopted = Counter[int]()
         """How many loaders of each length were adopted, so that each gets a different seed."""
         self.num_prefetched = 0
         """How many batches the loop may have drawn before `follow` was called."""
         self.slicer = Slicer(job, self._run_progress)
+        """Cuts this site's slice out of each batch, for a "sliced" loader."""
         has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
         self.epochs = Epochs(job, assignment, self._run_progress, has_own_epochs, learner.progress)
+        """Tracks the run's epochs, unless the site counts its own."""
         self._undo = ExitStack()
+        """Restores the loaders' `prefetch_factor`."""
         sampler_hook.install()
-        sampler_hook.dealers[:] = [self]
+        sampler_hook.dealers[:] = [self]  # this replaces the dealer of an earlier training
 
     def _run_progress(self) -> RunProgress:
         return self._learner.run_progress
@@ -97,12 +104,12 @@ class Dealer:
     @property
     def epoch(self) -> int:
         """The epoch that the main loader's latest lease belongs to."""
-        state = None if self._main is None else self._states.get(self._main)
+        state = None if self._main_loader is None else self._states.get(self._main_loader)
         return state.epoch if state else 0
 
     def share(self, loader: DataLoader[Any]) -> None:
         """Make this the main training loader, and provide its batches from now on."""
-        self._main = loader = inner_loader(loader)
+        self._main_loader = loader = inner_loader(loader)
         self.slicer.num_prefetched = num_prefetched(loader)
         if self._seed_index is None:
             self._seed_index = self._choose_seed_index(original_sampler(loader))
@@ -112,13 +119,13 @@ class Dealer:
         """Provide the batches of any loader that the loop reads while it trains these models,
         beginning with `loader`.
         """
-        self._models, self._modes = models, [model.training for model in models]
-        read = samplers_read()
-        indexed = [watched for watched in read if not is_stream(watched.loader)]
-        ahead = [num_prefetched(watched.loader) for watched in read]
+        self._models, self._training_flags = models, [model.training for model in models]
+        in_use = samplers_read()  # those that the loop has drawn from so far
+        map_style = [watched for watched in in_use if not is_stream(watched.loader)]
+        ahead = [num_prefetched(watched.loader) for watched in in_use]
         self.num_prefetched = 1 + max(ahead, default=0)  # accelerate holds one more
         self.slicer.num_whole_steps = WHOLE_STEPS
-        self._seed_index = self._choose_seed_index(indexed[-1].original if indexed else ())
+        self._seed_index = self._choose_seed_index(map_style[-1].original if map_style else ())
         # With several processes, only the first may have a loader. Then nothing is divided.
         do_all_have_loaders = all(self._learner.exchange(loader is not None))  # an all-gather
         if do_all_have_loaders and not is_stream(loader):
@@ -126,7 +133,7 @@ class Dealer:
 
     def stepped(self) -> None:
         """Call this after each step."""
-        since_s, self._stepped_s = self._stepped_s, time.monotonic()
+        since_s, self._last_step_at_s = self._last_step_at_s, time.monotonic()
         self.epochs.stepped(self._learner.progress)
         if self._is_following:
             self._adopt_new_loaders(since_s)
@@ -141,9 +148,9 @@ class Dealer:
             if not (is_stream(watched.loader) or watched.is_exhausted)
         ]
         new = [loader for loader in active if not self.knows(loader)]
-        is_main_active = any(loader is self._main for loader in active)
-        if self._main is not None and not is_main_active and len(new) == 1:
-            self._main = new[0]  # it has replaced the main loader
+        is_main_active = any(loader is self._main_loader for loader in active)
+        if self._main_loader is not None and not is_main_active and len(new) == 1:
+            self._main_loader = new[0]  # it has replaced the main loader
         for loader in new:
             self._adopt(loader)
 
@@ -160,10 +167,10 @@ class Dealer:
 
     def trains_on(self, watched: WatchedSampler) -> bool:
         """Whether the batch that this sampler is about to yield is for training."""
-        is_in_training_mode = [model.training for model in self._models] == self._modes
+        is_in_training_mode = [model.training for model in self._models] == self._training_flags
         if not (torch.is_grad_enabled() and is_in_training_mode):
             return False
-        loader, main = watched.loader, self._main
+        loader, main = watched.loader, self._main_loader
         has_main_dataset = main is not None and loader.dataset is main.dataset
         if self._is_following and has_main_dataset and not self.knows(loader):
             self.share(loader)  # a new loader for another epoch
@@ -181,22 +188,26 @@ class Dealer:
         learner, job, length = self._learner, self._job, length_of(loader)
         batch_samples = replace(job.data, num_batches=length).samples_in_batch(job.replicas)
         self._num_adopted[length] += 1
-        reading = self._assignment.reading if loader is self._main else "own"
+        reading = self._assignment.reading if loader is self._main_loader else "own"
         leases = None
+        # Leases are positions in the job's dataset, so they don't fit one of another size.
         if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
             self._limit_prefetching(loader)
             reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
             leases = learner.shared_samples(job.data.num_rows, reserve)
-            if not leases.num_ahead:  # the run hands out no leases to this site
+            if not leases.is_leased:
                 leases = None
         sampler = original_sampler(loader)
-        rank = self._seed_index or 0
-        # In its own order, site number k of M begins k/M of the way into each epoch.
+        seed_index = self._seed_index or 0
+        # In its own order, site number k (its seat) begins k/num_sites of the way into each epoch.
         seat = 0 if learner.terms.has_own_data else learner.run_progress.seat
-        start = (seat * length // learner.terms.protocol.M) % max(1, length)
+        num_sites = learner.terms.protocol.M
+        start = (seat * length // num_sites) % max(1, length)
         self._states[loader] = LoaderState(
-            common=SeededEpochs(sampler, f"{learner.run_seed}/{rank}"),
-            own=SeededEpochs(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
+            common=SeededEpochs(sampler, f"{learner.run_seed}/{seed_index}"),
+            own=SeededEpochs(
+                sampler, f"{learner.data_seed}/{seed_index}/{self._num_adopted[length]}"
+            ),
             num_batches=length_of(sampler),
             batch_samples=batch_samples,
             start=start,
@@ -209,13 +220,13 @@ class Dealer:
         so no site trains on it if the run ends first. axolotl prefetches 256 batches, which may be
         a whole epoch.
         """
-        own = loader.prefetch_factor
-        if own is not None:
+        original = loader.prefetch_factor
+        if original is not None:  # it is None without workers
             needed = math.ceil(
                 PREFETCHED_STEPS * self._assignment.accumulation / loader.num_workers
             )
-            loader.prefetch_factor = min(own, max(2, needed))  # torch's default is 2
-            self._undo.callback(setattr, loader, "prefetch_factor", own)
+            loader.prefetch_factor = min(original, max(2, needed))  # torch's default is 2
+            self._undo.callback(setattr, loader, "prefetch_factor", original)
 
     def _choose_seed_index(self, sampler: Any) -> int:
         """A number to add to this process's sampler seed. All processes call this together.
@@ -227,7 +238,9 @@ class Dealer:
         learner = self._learner
         if learner.data_group.num_groups == 1:
             return 0
-        with_run_seed = repr(list(SeededEpochs(sampler, str(learner.run_seed)).between(0, 0, 2)))
+        # Compare the sampler's first two batches, drawn with the run's seed and with the script's.
+        seeded = SeededEpochs(sampler, str(learner.run_seed))
+        with_run_seed = repr(list(seeded.between(epoch=0, first=0, stop=2)))
         with_own_seed = repr(list(islice(sampler, 2)))
         of_all = learner.exchange([with_run_seed, with_own_seed])
         # Among the processes that would get the same batches from the run's seed, each takes the

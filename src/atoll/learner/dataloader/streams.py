@@ -60,13 +60,14 @@ class StreamSeat:
     """
 
     def __init__(self, run: RunProgress, num_seats: int, start: int, margin: int) -> None:
-        self._number, self._num_seats, self._margin = run.seat, num_seats, margin
+        self._seat_number, self._num_initial_seats, self._margin = run.seat, num_seats, margin
         self.start = start
-        """The position at which the site starts."""
+        """The position at which the site starts: how many samples count as read already."""
         self.skip = start
         """How many samples it skips to get there. Callers set this to 0 if the stream is already
         there, or is reshuffled instead."""
         self._num_added = len(run.added_at)
+        """How many added seats are recorded in `shared`."""
         self.shared = torch.full((_ADDED_AT + MOST_ADDED,), NEVER, device="cpu")
         """The state that a loader's workers share: the position, whether the site has taken a step,
         the number of samples skipped, and the positions at which seats are added."""
@@ -88,23 +89,24 @@ class StreamSeat:
     def stepped(self, run: RunProgress) -> None:
         """Take note of seats that the run has added. Call this after each step."""
         self.shared[_HAS_STEPPED] = 1
+        # `run.added_at` has the position from which each added seat should take samples.
         earliest = run.stream_position + self._margin
         for position in run.added_at[self._num_added :]:
             self.shared[_ADDED_AT + self._num_added] = max(position, earliest)
             self._num_added += 1
 
     def samples_of(self, stream: Iterable[Any]) -> Iterator[Any]:
-        """Yield one epoch of `stream` in this seat's order: one sweep for each seat."""
+        """Yield one epoch of `stream` in this seat's order: one sweep for each initial seat."""
         shared = self.shared.numpy()  # much faster to index than a tensor
-        reader = _StreamReader(shared, self._num_seats)
+        reader = _StreamReader(shared, self._num_initial_seats)
         if shared[_HAS_STEPPED]:  # a later epoch continues the count, and skips nothing
             reader.position = int(shared[_POSITION])
             num_to_skip = 0
         else:
             reader.position = self.start
-            num_to_skip = self.skip // reader.num_workers
-        offset, num_sweeps = self._number, 0
-        while num_sweeps < self._num_seats:
+            num_to_skip = self.skip // reader.num_workers  # each worker skips in its own shard
+        offset, num_sweeps = self._seat_number, 0
+        while num_sweeps < self._num_initial_seats:
             length = yield from reader.sweep(stream, offset, num_to_skip)
             if 0 < length <= num_to_skip:
                 # The whole stream was skipped, so its length is now known. To skip 250 samples of
@@ -167,22 +169,24 @@ class _StreamReader:
 
 
 def seat_of(
-    learner: LearnerRuntime, assignment: Assignment, batch_samples: int, num_ahead: int
+    learner: LearnerRuntime, assignment: Assignment, batch_samples: int, num_prefetched: int
 ) -> StreamSeat:
     """Create the site's `StreamSeat`. One batch consumes `batch_samples` samples of the stream, and
-    the loader prefetches `num_ahead` batches.
+    the loader prefetches `num_prefetched` batches.
     """
     run = learner.run_progress
     # A site with a stream of its own has nothing to divide.
-    num_seats = 1 if learner.terms.has_own_data else learner.terms.protocol.M
+    num_expected_sites = learner.terms.protocol.M
+    num_seats = 1 if learner.terms.has_own_data else num_expected_sites
     start = run.stream_position
-    if not start and run.in_steps:
-        # This seat has read nothing, but an earlier run or a checkpoint may have trained the first
-        # `run.skipped` steps. Those are steps of the config, before Atoll divided them.
-        batches_per_step = assignment.accumulation * assignment.division
-        start = run.skipped * batches_per_step * batch_samples
+    if not start and run.in_steps:  # the run's length is in steps, and not in tokens
+        # This seat has read nothing, but an earlier run or a checkpoint may have trained some
+        # steps. Those are steps of the trainer's config, before Atoll divided its batch.
+        steps_done_before = run.skipped
+        batches_per_undivided_step = assignment.accumulation * assignment.division
+        start = steps_done_before * batches_per_undivided_step * batch_samples
     # For each sample that the site trains on, it reads one sample for every seat.
-    margin_batches = num_ahead + MARGIN_STEPS * assignment.accumulation
+    margin_batches = num_prefetched + MARGIN_STEPS * assignment.accumulation
     margin = margin_batches * batch_samples * (num_seats + len(run.added_at))
     return StreamSeat(run, num_seats, start, margin)
 
@@ -223,6 +227,7 @@ def divide_stream(loader: DataLoader[Any], seat: StreamSeat, incarnation: int) -
     If skipping to the seat's position would take too long, the stream is reshuffled instead, by
     giving it unused epoch numbers. `incarnation` selects them: it rises with each start of a site.
     """
+    # Find the object whose `dataset` attribute is the stream.
     owner = inner_loader(loader)
     if type(owner.dataset).__name__ == "IterableDatasetShard":  # accelerate's sharding by rank
         owner = owner.dataset
@@ -235,6 +240,6 @@ def divide_stream(loader: DataLoader[Any], seat: StreamSeat, incarnation: int) -
         first_epoch = EPOCHS_PER_START * incarnation
     elif seat.skip:
         log.info("skipping %d samples of the stream, which the run has read", seat.skip)
-    if loader.num_workers:
+    if loader.num_workers:  # workers are separate processes
         seat.shared.share_memory_()  # type: ignore[no-untyped-call]
     vars(owner)["dataset"] = SeatOrderedStream(stream, seat, first_epoch)  # bypass `__setattr__`

@@ -7,8 +7,8 @@ owner broadcasts its values to its team.
 
 A fragment of the model is transferred in *tiles*, each of which holds *spans* of one or more
 tensors (`tensors/tiles.py`). A `Slice` is what one process owns of a span. The codecs work on
-*blocks* of 256 values, and a process's `Portion` of a tile consists of the blocks in which it owns
-anything. With 600 values of one tensor, and two processes:
+*blocks* of `ALIGN` = 256 values, and a process's `Portion` of a tile consists of the blocks in
+which it owns anything. With 600 values of one tensor, which FSDP shards over two processes:
 
     block           0           1                         2
     process 0       0 to 256    256 to 300
@@ -44,15 +44,17 @@ Team = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A process's part of a tensor of shape `whole`: where it begins, and its shape."""
+    """A process's rectangular part of a tensor."""
 
     whole: tuple[int, ...]
+    """The shape of the whole tensor."""
     start: tuple[int, ...]
+    """The index in the whole tensor at which the box begins, in each dimension."""
     shape: tuple[int, ...]
 
     @classmethod
     def of(cls, tensor: Tensor) -> Box:
-        """The box of `local_shard(tensor)`."""
+        """The part of a DTensor that this process has, or all of a plain tensor."""
         whole = tuple(tensor.shape)
         if not is_sharded(tensor):
             return cls(whole, (0,) * len(whole), whole)
@@ -86,17 +88,20 @@ class Box:
                 break
         return count
 
-    def position(self, number: Index) -> Index:
-        """Convert an index in the flattened box to an index in the flattened whole tensor."""
-        found = number * 0  # an int or a tensor, like `number`
+    def position(self, in_box: Index) -> Index:
+        """Convert an index in the flattened box to an index in the flattened whole tensor. In the
+        example of `num_before`, index 3 becomes position 7.
+        """
+        in_whole = in_box * 0  # an int or a tensor, like `in_box`
         for dim in reversed(range(len(self.shape))):
-            index = number % self.shape[dim] + self.start[dim]
-            found = found + index * prod(self.whole[dim + 1 :])
-            number = number // self.shape[dim]
-        return found
+            index = in_box % self.shape[dim] + self.start[dim]
+            in_whole = in_whole + index * prod(self.whole[dim + 1 :])
+            in_box = in_box // self.shape[dim]
+        return in_whole
 
 
 Boxes = Mapping[str, Box]
+"""One process's box of each tensor, by the tensor's name."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -107,10 +112,12 @@ class Slice:
     start: int
     stop: int
     owner: int
+    """The rank that owns the values. The rest of the `team` has replicas of them."""
     team: Team
 
     @property
     def name(self) -> str:
+        """The name of the tensor."""
         return self.span.piece.name
 
     @property
@@ -140,6 +147,7 @@ class Portion:
     size: int
     """How many values the blocks hold, including other processes' values and padding."""
     placed: Sequence[Placed]
+    """Where each of the process's slices lies in these blocks."""
     shared: Tensor = field(default_factory=lambda: torch.empty(0, dtype=torch.int64, device=HOST))
     """The indices, within the portion, of the blocks that other processes may own values in too."""
 
@@ -154,7 +162,7 @@ class _SliceBlocks(NamedTuple):
     offset: int = 0
     """Where the slice begins in its first block; 0 if there is a mask."""
     mask: Tensor | None = None
-    """See `Placed`."""
+    """If the slice isn't contiguous in these blocks: True for each of its values in them."""
 
 
 class Division:
@@ -166,6 +174,7 @@ class Division:
         self.layout, self.boxes = layout, boxes
         teams = {spec.name: _teams(spec.name, spec.shape, boxes) for spec in layout.tensors}
         self.teams = sorted({team for by_box in teams.values() for team in by_box.values()})
+        """The distinct teams of all tensors."""
         self.slices = [self._assign_owners(tiles, teams) for tiles in layout.tiles]
         """For each tile of each fragment, the slices of all processes."""
 
@@ -174,22 +183,25 @@ class Division:
     ) -> list[list[Slice]]:
         """Split one fragment's tiles into slices, so that a team's members own about equally
         much. A team's first member gets the first share of the team's values, and so on.
+
+        Slices are rounded up to whole blocks. A team of two with one span of 600 values has shares
+        of 300, so the first member gets 512 values, and the second 88.
         """
         # Find the range of each span that each team has, as indices in the team's box.
         held = []
-        totals = Counter[Team]()
+        team_numels = Counter[Team]()
         for tile in tiles:
             for span in tile.spans:
                 first = span.in_tensor.start
                 for box, team in teams[span.piece.name].items():
                     start, stop = box.num_before(first), box.num_before(first + span.numel)
                     held.append((tile.number, span, start, stop, team))
-                    totals[team] += stop - start
+                    team_numels[team] += stop - start
         # Assign the ranges in order. Split a range where a member's share is full.
         by_tile: list[list[Slice]] = [[] for _ in tiles]
         num_assigned = Counter[Team]()
         for tile_number, span, start, stop, team in held:
-            share = ceil_div(totals[team], len(team))
+            share = ceil_div(team_numels[team], len(team))
             while start < stop:
                 member, num_owned = divmod(num_assigned[team], share)
                 numel = min(stop - start, round_up(share - num_owned, ALIGN))
@@ -233,21 +245,23 @@ class Division:
         first two avoid its mask, which has an item for each value.
         """
         box, span = self.boxes[part.owner][part.name], part.span
-        shift = span.at - span.in_tensor.start  # from an index in the tensor to one in the tile
-        first, last = (box.position(number) + shift for number in (part.start, part.stop - 1))
+        to_tile = span.at - span.in_tensor.start  # from an index in the tensor to one in the tile
+        first, last = (box.position(index) + to_tile for index in (part.start, part.stop - 1))
         if last - first + 1 == part.numel:  # rows, or a part of the flattened tensor
             blocks = torch.arange(first // ALIGN, last // ALIGN + 1, device=HOST)
-            counts = ((blocks + 1) * ALIGN).clamp(max=last + 1) - (blocks * ALIGN).clamp(min=first)
+            # Values 200 to 599 have 56 values in block 0, 256 in block 1, and 88 in block 2.
+            block_stops = ((blocks + 1) * ALIGN).clamp(max=last + 1)
+            counts = block_stops - (blocks * ALIGN).clamp(min=first)
             return _SliceBlocks(blocks, counts, offset=first % ALIGN)
         # Split the slice into runs of `ALIGN` values, and see whether each is exactly one block.
-        numbers = torch.arange(part.start, part.stop, ALIGN, device=HOST)
-        starts = box.position(numbers) + shift
-        ends = box.position(numbers + (ALIGN - 1)) + shift
+        run_starts_in_box = torch.arange(part.start, part.stop, ALIGN, device=HOST)
+        starts = box.position(run_starts_in_box) + to_tile
+        ends = box.position(run_starts_in_box + (ALIGN - 1)) + to_tile
         is_aligned = part.numel % ALIGN == 0 and not (starts % ALIGN).any()
         if is_aligned and (ends - starts < ALIGN).all():  # columns that fill whole blocks
             return _SliceBlocks(starts // ALIGN, counts=torch.full_like(starts, ALIGN))
         # Otherwise the slice is interleaved with other processes' values, and needs a mask.
-        positions = box.position(torch.arange(part.start, part.stop, device=HOST)) + shift
+        positions = box.position(torch.arange(part.start, part.stop, device=HOST)) + to_tile
         blocks, inverse, counts = torch.unique_consecutive(
             positions // ALIGN, return_inverse=True, return_counts=True
         )

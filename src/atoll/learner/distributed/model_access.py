@@ -21,11 +21,9 @@ that a site doesn't run out of memory at its first evaluation.
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -33,6 +31,7 @@ import torch
 from torch import Event, Tensor
 
 from atoll.core.arithmetic import round_up
+from atoll.learner.distributed.buffer_pool import BufferPool, FragmentBuffer
 from atoll.learner.distributed.devices import HOST, on_stream, side_stream, training_stream
 from atoll.learner.distributed.division import Division, Slice
 from atoll.learner.distributed.ranks import Alone, Ranks
@@ -43,18 +42,6 @@ from atoll.tensors.sizes import MAX_BUFFERS, num_buffers
 
 SLICE_ALIGN_BYTES = 16
 """Slices are aligned in a buffer, so that it can be viewed in any dtype."""
-
-
-@dataclass(eq=False)
-class FragmentBuffer:
-    """Memory for this process's values of one fragment."""
-
-    raw: Tensor
-    """Untyped bytes, enough for the largest fragment."""
-    is_for_installs: bool
-    """Whether installs may use it too. Cuts may use any buffer."""
-    views: dict[int, Staging] = field(default_factory=dict)
-    """The cached results of `ModelAccess.staging`, by fragment."""
 
 
 class FragmentCopy(NamedTuple):
@@ -76,8 +63,8 @@ class ModelAccess:
         self._ranks = ranks
         fragments = range(division.layout.num_fragments)
         self._held_slices = [
-            [slice_ for slice_ in division.of_fragment(at) if ranks.rank in slice_.team]
-            for at in fragments
+            [slice_ for slice_ in division.of_fragment(fragment) if ranks.rank in slice_.team]
+            for fragment in fragments
         ]
         """For each fragment, the slices that this process has in its model, whoever owns them."""
         self.slices = [
@@ -91,25 +78,25 @@ class ModelAccess:
         self.device = numels.most_common(1)[0][0]
         """The device that has most of the model."""
         sides = {device: side_stream(device) for device in numels}
-        self._sides = {device: side for device, side in sides.items() if side is not None}
+        self._side_streams = {device: side for device, side in sides.items() if side is not None}
         """For each GPU, a side stream, whose copies overlap with training."""
-        self.side = self._sides.get(self.device)
+        self.side = self._side_streams.get(self.device)
         """The stream on which other threads use the buffers; None without a GPU."""
-        self.own_bytes = [self._offsets(at)[-1] for at in fragments]
+        self.own_bytes = [self._offsets(fragment)[-1] for fragment in fragments]
         """For each fragment, the size of the slices that this process owns."""
         self.buffer_bytes = max(self.own_bytes)
+        """The size of each buffer."""
         self.num_held = numels.total()
+        """How many of the model's values this process has, including replicas."""
         self.num_buffers = num_buffers(self.buffer_bytes, self.num_held)
         """How many buffers are on the device."""
         self._backup: list[Staging] = []
         """For each fragment, host memory in which `use_published` saves the model's values."""
         self._num_open_blocks = 0
         """How many `use_published` blocks are open."""
-        self._free: list[FragmentBuffer] = []
-        self._freed = threading.Condition()
-        """Guards `_free` and `_is_stopped`, which background threads use too."""
-        self._is_stopped = False
-        self._copying: list[tuple[torch.device, Event]] = []
+        self.pool = BufferPool()
+        """The buffers that no operation is using. `allocate` fills it."""
+        self._pending_copies: list[tuple[torch.device, Event]] = []
         """Copies that may still be reading the parameters."""
         self.overlaps = False
         """Whether every optimizer calls `before_writing`. Only then can copies overlap with
@@ -123,25 +110,27 @@ class ModelAccess:
         """Allocate the buffers. Raises ValueError if the device is too full."""
         has_gpu = self.side is not None
         for _ in range(self.num_buffers):
-            raw = self._zeros(self.device if has_gpu else HOST, pins=False)
+            raw = self._new_buffer(self.device if has_gpu else HOST, pin_memory=False)
             if self.side is not None:
                 raw.record_stream(self.side)
-            self._free.append(FragmentBuffer(raw, is_for_installs=True))
+            self.pool.add(FragmentBuffer(raw, is_for_installs=True))
         if self.num_buffers < MAX_BUFFERS:  # add one on the host; with a GPU, only for cuts
-            raw = self._zeros(HOST, pins=has_gpu)
-            self._free.append(FragmentBuffer(raw, is_for_installs=not has_gpu))
+            raw = self._new_buffer(HOST, pin_memory=has_gpu)
+            self.pool.add(FragmentBuffer(raw, is_for_installs=not has_gpu))
         if self.side is not None:
             self.side.wait_stream(training_stream(self.device))
         self._backup = self._new_backup()
 
-    def _zeros(self, device: torch.device, pins: bool) -> Tensor:
+    def _new_buffer(self, device: torch.device, pin_memory: bool) -> Tensor:
         """Allocate a buffer. Zeroing it makes the OS provide its pages now, and not during a
         step.
         """
         try:
-            return torch.zeros(self.buffer_bytes, dtype=torch.uint8, device=device, pin_memory=pins)
+            return torch.zeros(
+                self.buffer_bytes, dtype=torch.uint8, device=device, pin_memory=pin_memory
+            )
         except torch.OutOfMemoryError as error:
-            self._free.clear()
+            self.pool.clear()
             raise ValueError(
                 f"{device} is too full: Atoll needs {self.num_buffers} buffers of "
                 f"{self.buffer_bytes / 1e9:.2f} GB there. Free that much, shard the model over "
@@ -152,6 +141,7 @@ class ModelAccess:
     def _new_backup(self) -> list[Staging]:
         backup = []
         for fragment, num_bytes in enumerate(self.own_bytes):
+            # Four bytes per float. `SLICE_ALIGN_BYTES` makes the size divisible by that.
             raw = private_floats(num_bytes // 4).zero_().view(torch.uint8)
             backup.append(self.staging(FragmentBuffer(raw, is_for_installs=False), fragment))
         return backup
@@ -162,37 +152,16 @@ class ModelAccess:
 
     # ------------------------------------------------------------ in any thread
 
-    def take_buffer(self, for_install: bool) -> FragmentBuffer | None:
-        """Wait for a free buffer; None after `stop`. Cuts prefer the buffer in host memory."""
-        with self._freed:
-            while not self._is_stopped:
-                usable = [free for free in self._free if free.is_for_installs or not for_install]
-                if usable:
-                    taken = min(usable, key=lambda buffer: buffer.is_for_installs)
-                    self._free.remove(taken)
-                    return taken
-                self._freed.wait()
-        return None
-
-    def stop(self) -> None:
-        """Make `take_buffer` return now."""
-        with self._freed:
-            self._is_stopped = True
-            self._freed.notify_all()
-
-    def give_back(self, buffer: FragmentBuffer) -> None:
-        """Free a buffer that no stream uses any more."""
-        with self._freed:
-            self._free.insert(0, buffer)
-            self._freed.notify()
-
     def staging(self, buffer: FragmentBuffer, fragment: int) -> Staging:
         """Views of a buffer, one for each slice of a fragment that this process owns."""
         if fragment not in buffer.views:
             views = {}
-            for slice_, at in zip(self.slices[fragment], self._offsets(fragment), strict=False):
+            # Not strict: the offsets end with the total size.
+            for slice_, start in zip(self.slices[fragment], self._offsets(fragment), strict=False):
                 dtype = self.dtypes[slice_.name]
-                views[slice_] = buffer.raw[at : at + slice_.numel * dtype.itemsize].view(dtype)
+                views[slice_] = buffer.raw[start : start + slice_.numel * dtype.itemsize].view(
+                    dtype
+                )
             buffer.views[fragment] = views
         return buffer.views[fragment]
 
@@ -207,8 +176,8 @@ class ModelAccess:
 
     def before_writing(self, *_: object) -> None:
         """Make the training stream wait for the cuts that may still be reading the parameters."""
-        while self._copying:
-            device, event = self._copying.pop()
+        while self._pending_copies:
+            device, event = self._pending_copies.pop()
             training_stream(device).wait_event(event)
 
     @torch.no_grad()
@@ -231,27 +200,27 @@ class ModelAccess:
         if installs:
             self._after_write(install.fragment for install in installs)
         # The side streams copy the parameters once the step and the installs have run.
-        for device, side in self._sides.items():
+        for device, side in self._side_streams.items():
             side.wait_stream(training_stream(device))
         for cut in cuts:
             self._copy_out(cut, statistics=False)
-        events = [(device, side.record_event()) for device, side in self._sides.items()]
-        self._copying = list(events) if cuts else []
+        events = [(device, side.record_event()) for device, side in self._side_streams.items()]
+        self._pending_copies = list(events) if cuts else []
         if not self.overlaps:
             self.before_writing()
         return [event for _, event in events]
 
     def _copy_out(self, cut: FragmentCopy, statistics: bool) -> None:
-        """Copy a fragment's parameters or, with `statistics`, its module buffers (as of
-        BatchNorm).
+        """Copy a fragment's parameters into the cut's buffer. With `statistics`, copy the tensors
+        from `register_buffer` instead, such as BatchNorm's running mean.
         """
         for slice_, target in self.staging(cut.buffer, cut.fragment).items():
             if slice_.span.piece.is_buffer != statistics:
                 continue
             tensor = self._tensor(slice_.name)
             source = tensor.reshape(-1)[slice_.start : slice_.stop]
-            side = self._sides.get(tensor.device)
-            if side is None:
+            side = self._side_streams.get(tensor.device)
+            if side is None:  # not on a GPU
                 target.copy_(source)
             elif statistics or not tensor.is_contiguous():
                 # This copy can't overlap with training: the forward pass changes statistics, and
@@ -265,7 +234,7 @@ class ModelAccess:
 
     def _write(self, fragment: int, values: Iterable[tuple[Slice, Tensor]], adds: bool) -> None:
         """Write the slices that this process owns, and broadcast replicated slices from their
-        owners.
+        owners. With `adds`, `values` are added to the parameters. Statistics are always replaced.
         """
         tensors = {slice_.name: self._tensor(slice_.name) for slice_ in self._held_slices[fragment]}
         flats = {name: tensor.reshape(-1) for name, tensor in tensors.items()}
@@ -285,6 +254,7 @@ class ModelAccess:
                 tensor.copy_(flats[name].view(tensor.shape))
 
     def _tensor(self, name: str) -> Tensor:
+        """This process's part of a tensor. Raises ValueError if its size has changed."""
         tensor, numel = self.tensors[name], self.division.boxes[self._ranks.rank][name].numel
         if tensor.numel() != numel:
             raise ValueError(f"{name} has {tensor.numel()} values, but had {numel} when it joined")
@@ -293,10 +263,11 @@ class ModelAccess:
     def names_in(self, fragments: Iterable[int]) -> list[str]:
         """The names of the tensors that have values in these fragments."""
         return sorted(
-            {piece.name for at in fragments for piece in self.layout.fragments[at].pieces}
+            {piece.name for index in fragments for piece in self.layout.fragments[index].pieces}
         )
 
     def _after_write(self, fragments: Iterable[int]) -> None:
+        """Update the copies that the forward pass uses, such as FSDP's gathered parameters."""
         self.tensors.update_model(self.names_in(fragments), self.division.boxes)
 
     @contextmanager
@@ -316,11 +287,11 @@ class ModelAccess:
         """
         self._backup = self._backup or self._new_backup()
         backup = self._backup  # `release` may drop the attribute during the block
-        is_first = self._num_open_blocks == 0
-        if is_first:
+        is_first_block = self._num_open_blocks == 0
+        if is_first_block:
             for staging in backup:
                 for slice_, target in staging.items():
-                    target.copy_(self._values(slice_))
+                    target.copy_(self._model_values(slice_))
             self._overwrite_model(shard.slices)
         self._num_open_blocks += 1
         has_failed = True
@@ -329,11 +300,11 @@ class ModelAccess:
             has_failed = False
         finally:
             self._num_open_blocks -= 1
-            is_last = self._num_open_blocks == 0
+            is_last_block = self._num_open_blocks == 0
             # Writing runs collectives, so skip it unless the barrier finds the other processes.
-            if is_last and self._ranks.barrier(has_failed):
+            if is_last_block and self._ranks.barrier(has_failed):
                 self._overwrite_model(lambda fragment: backup[fragment].items())
-            elif is_first and not is_last and self._ranks.barrier(has_failed):
+            elif is_first_block and not is_last_block and self._ranks.barrier(has_failed):
                 self._overwrite_model(lambda fragment: self._swap_with_backup(backup[fragment]))
 
     @torch.no_grad()
@@ -351,8 +322,8 @@ class ModelAccess:
         """
         for slice_, memory in backup.items():
             earlier = memory.clone()
-            memory.copy_(self._values(slice_))
+            memory.copy_(self._model_values(slice_))
             yield slice_, earlier
 
-    def _values(self, slice_: Slice) -> Tensor:
+    def _model_values(self, slice_: Slice) -> Tensor:
         return self._tensor(slice_.name).reshape(-1)[slice_.start : slice_.stop]

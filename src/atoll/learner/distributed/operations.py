@@ -20,6 +20,8 @@ operation passes through three threads, each of which hands it to the next throu
     "after"     `_after_boundary`   encodes a cut, or updates the shard after an install. Frees the
                                     buffer, and sends the result to rank 0
 
+`operation_messages.py` has what the processes send each other for this.
+
 Once ordered, an operation is always carried out, so that all processes have the same versions. To
 cancel one, the driver sets `withdrawn` and ignores the result.
 """
@@ -36,42 +38,52 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple
 
-import msgspec
 import torch
 from torch import Event
 
 from atoll.common.links import LinkError
 from atoll.core.ids import PseudoGradientId
-from atoll.learner.distributed.devices import HOST, on_stream, wait_for
+from atoll.learner.distributed.buffer_pool import FragmentBuffer
+from atoll.learner.distributed.devices import on_stream, wait_for
 from atoll.learner.distributed.division import Portion
-from atoll.learner.distributed.model_access import FragmentBuffer, FragmentCopy, ModelAccess
-from atoll.learner.distributed.portion_files import Encoded, by_block, portion_of, put_together
+from atoll.learner.distributed.model_access import FragmentCopy, ModelAccess
+from atoll.learner.distributed.operation_messages import (
+    CutHeader,
+    InstallFiles,
+    InstallHeader,
+    OperationResult,
+    receive_cut,
+    receive_install,
+    send_cut,
+    send_install,
+)
+from atoll.learner.distributed.portion_files import Encoded, put_together
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import SavedShard
 from atoll.learner.distributed.shard import ModelShard, NotFiniteError
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile
-from atoll.tensors.tiles import ALIGN
 from atoll.threads import new_thread
 
 POLL_S = 0.5
+"""How often a waiting thread checks whether it should give up."""
 SHORT_POLL_S = 0.01
+"""How often a cut that skips the boundary checks whether it is next."""
 
 log = logging.getLogger("atoll.learner")
 
 
 @dataclass(eq=False, slots=True)
 class CutOperation:
-    """An order to copy a fragment and encode it as the pseudo-gradient `id`. Without a `codec`, the
-    fragment's exact values are encoded instead of their change.
-    """
+    """An order to copy a fragment and encode it for upload."""
 
     fragment: int
     id: PseudoGradientId | None = None
+    """The pseudo-gradient (the change from training) that this cut makes, if it makes one."""
     codec: Codec | None = None
+    """How to encode the change. With None, the exact values are encoded instead."""
     reads_installed: bool = False
     """Read the exact values from the installed version, instead of from the model in training.
     Such a cut needs no buffer, and skips the boundary.
@@ -86,83 +98,23 @@ class CutOperation:
 
 @dataclass(eq=False, slots=True)
 class InstallOperation:
-    """An order to install a version of a fragment.
-
-    The `rule` "set" replaces the model's values. "keep" preserves the local training that the
-    version doesn't contain yet (see `shard.py`). `accepted` is this learner's own pseudo-gradient
-    that was merged into the version, and `scale` is the factor with which it is subtracted.
-    """
+    """An order to install a version of a fragment."""
 
     fragment: int
     rule: str
+    """With "set", the version replaces the model's values. "keep" adds a difference instead, which
+    preserves the local training that the version doesn't contain yet."""
     update: Update
+    """The downloaded version. Its tiles are dropped once every process has its blocks."""
     accepted: CutOperation | None = None
+    """This learner's own pseudo-gradient that was merged into the version, if any."""
     scale: float = 0.0
+    """The factor with which `accepted` is subtracted."""
     withdrawn: bool = False
+    """Set by the driver when it no longer wants the result."""
 
 
 Operation = CutOperation | InstallOperation
-
-
-class CutHeader(msgspec.Struct, frozen=True, tag=True):
-    """The message that announces a `CutOperation` to another process."""
-
-    fragment: int
-    codec: Codec | None
-    reads_installed: bool
-
-
-class InstallHeader(msgspec.Struct, frozen=True, tag=True):
-    """The message that announces an `InstallOperation` to another process. The files follow it."""
-
-    fragment: int
-    rule: str
-    version: int
-    digest: str
-    scale: float
-    saves: bool
-    """Whether to write the version to disk."""
-    codecs: Sequence[Sequence[Codec | None]] = ()
-    """For each portion, the codecs of `_InstallFiles.as_list`; None where there is no file."""
-
-
-@dataclass(frozen=True, slots=True)
-class OperationResult:
-    """What a process reports to the first process after an operation."""
-
-    files: Sequence[Codec] = ()
-    """For a cut: the codecs of the encoded portions, which follow this message."""
-    not_finite: str = ""
-    """For a cut: the message of a NotFiniteError, if there was one."""
-    checksum: int = 0
-    """For an install: the checksum of this process's values of the new version."""
-
-
-class _InstallFiles(NamedTuple):
-    """The encoded files that an install needs for one tile, or for one portion of a tile."""
-
-    accepted: TileFile | None
-    """This learner's own pseudo-gradient, if the new version contains it."""
-    full: TileFile | None
-    """A full copy of a version. None if the increments apply to the shard."""
-    increments: tuple[TileFile, ...]
-    """The changes of the merges since then."""
-
-    def as_list(self) -> list[TileFile | None]:
-        """The files in the order in which they are sent to another process."""
-        return [self.accepted, self.full, *self.increments]
-
-    @classmethod
-    def from_list(cls, files: Sequence[TileFile | None]) -> _InstallFiles:
-        """The inverse of `as_list`."""
-        accepted, full, *increments = files
-        return cls(accepted, full, tuple(filter(None, increments)))
-
-    def extract(self, portion: Portion) -> _InstallFiles:
-        """Reduce the files of a whole tile to the blocks of `portion`."""
-        return _InstallFiles.from_list(
-            [None if file is None else portion_of(file, portion) for file in self.as_list()]
-        )
 
 
 @dataclass(eq=False, slots=True)
@@ -185,6 +137,7 @@ class _InstallTask:
     operation: InstallOperation | None
     buffer: FragmentBuffer
     updates: list[TileUpdate]
+    """For each own portion, the files that bring the shard to the new version."""
     events: Sequence[Event] = ()
 
 
@@ -220,7 +173,7 @@ class Operations:
             self._peer_portions = {
                 rank: model.division.portions(rank) for rank in range(1, ranks.size)
             }
-        self._pending: set[Operation] = set()
+        self._pending_operations: set[Operation] = set()
         """In the first process: the operations that were ordered, but not yet carried out."""
         self._before_boundary: set[_CutTask | _InstallTask] = set()
         """The tasks in `ready`, and those that `carry_out` has taken but not yet passed on."""
@@ -233,9 +186,9 @@ class Operations:
         "after" thread releases it once the shard has that version.
         """
         self._stopped = False
-        prepare = self._distribute if ranks.is_first else self._receive
+        prepare = self._distribute_operations if ranks.is_first else self._receive_operations
         self._after_thread = new_thread(
-            "after", partial(self._run, self._finish), on_crash=self._crashed
+            "after", partial(self._run, self._finish_tasks), on_crash=self._crashed
         )
         self._threads = [
             new_thread("before", partial(self._run, prepare), on_crash=self._crashed),
@@ -248,11 +201,11 @@ class Operations:
             thread.start()
 
     def stop(self, limit_s: float) -> None:
-        """Stop the threads."""
+        """Stop the threads, and wait up to `limit_s` for each."""
         self._stopped = True
         self._ordered.put(None)
         self._after_boundary.put(None)
-        self.model.stop()
+        self.model.pool.stop()
         for thread in self._threads:
             if thread.is_alive():
                 thread.join(limit_s)
@@ -260,13 +213,13 @@ class Operations:
 
     def order(self, operation: Operation) -> None:
         """Queue an operation. Any thread of the first process may call this."""
-        self._pending.add(operation)
+        self._pending_operations.add(operation)
         self._ordered.put(operation)
 
     @property
     def is_idle(self) -> bool:
         """In the first process: whether every operation has been carried out."""
-        return not self._pending
+        return not self._pending_operations
 
     def _run(self, work: Callable[[], None]) -> None:
         """Run a background thread, on a GPU stream that doesn't hold up training."""
@@ -288,7 +241,7 @@ class Operations:
 
     # ------------------------------------------------------------ in the "before" thread
 
-    def _distribute(self) -> None:
+    def _distribute_operations(self) -> None:
         """In the first process: send each ordered operation to all processes, and prepare it
         here.
         """
@@ -306,7 +259,7 @@ class Operations:
                 case InstallOperation():
                     self._distribute_install(operation)
             del operation  # free its memory before waiting for the next
-        self._send_to_all(None)  # this ends their `_receive`
+        self._send_to_all(None)  # this ends their `_receive_operations`
 
     def _send_to_all(self, header: CutHeader | None) -> None:
         for rank in self._peer_portions:
@@ -322,29 +275,19 @@ class Operations:
             scale=operation.scale,
             saves=self.saved.is_due(operation.fragment),
         )
-        for rank in self._peer_portions:
+        for rank, by_fragment in self._peer_portions.items():
             with self._timed("hand out"):
-                self._send_install(header, operation, rank)
+                peer_portions = by_fragment[operation.fragment]
+                files = [_files_of(operation, portion) for portion in peer_portions]
+                send_install(self._ranks, header, peer_portions, files, rank)
+                del files  # so that the tiles can be freed below
         portions = self.shard.portions[operation.fragment]
         own = [_files_of(operation, portion).extract(portion) for portion in portions]
         # Free the whole tiles now, because the operation may wait for several steps.
         operation.update = replace(operation.update, tiles=())
         self._prepare_install(header, operation, own)
 
-    def _send_install(self, header: InstallHeader, operation: InstallOperation, rank: int) -> None:
-        """Send another process the header, and then its blocks of each file."""
-        portions = self._peer_portions[rank][operation.fragment]
-        files = [_files_of(operation, portion).as_list() for portion in portions]
-        codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
-        blocks = (  # views, unless the process's blocks aren't contiguous
-            array[portion.blocks]
-            for portion, of_tile in zip(portions, files, strict=True)
-            for file in filter(None, of_tile)
-            for array in by_block(file)
-        )
-        self._ranks.send(msgspec.structs.replace(header, codecs=codecs), blocks, rank)
-
-    def _receive(self) -> None:
+    def _receive_operations(self) -> None:
         """In the other processes: receive and prepare operations. This continues after `stop` until
         the first process sends None, because its `send` would otherwise block.
         """
@@ -358,35 +301,21 @@ class Operations:
                 case InstallHeader():
                     self._prepare_install(header, None, self._receive_files(header))
 
-    def _receive_files(self, header: InstallHeader) -> list[_InstallFiles]:
-        """Receive what `_send_install` sends after the header: the files of each portion."""
-        portions = self.shard.portions[header.fragment]
-        received = []
+    def _receive_files(self, header: InstallHeader) -> list[InstallFiles]:
         with self._timed("hand out"):
-            for portion, codecs in zip(portions, header.codecs, strict=True):
-                files = [
-                    self._receive_file(codec, portion, rank=0) if codec else None
-                    for codec in codecs
-                ]
-                received.append(_InstallFiles.from_list(files))
-        return received
-
-    def _receive_file(self, codec: Codec, portion: Portion, rank: int) -> TileFile:
-        file = TileFile.empty(codec, portion.size)
-        for array in by_block(file):
-            self._ranks.receive_into(array, rank)
-        return file
+            return receive_install(self._ranks, header, self.shard.portions[header.fragment])
 
     def _prepare_cut(self, header: CutHeader, operation: CutOperation | None) -> None:
+        """Wait for a buffer, and queue the cut for a boundary, unless it only reads the shard."""
         if header.reads_installed:
             # This task skips the boundary, but mustn't overtake the tasks that wait for one: the
             # "after" threads exchange results, so they need the same order in all processes.
             while self._before_boundary and not self._stopped:
                 time.sleep(SHORT_POLL_S)
-            self._pending.discard(operation)
+            self._pending_operations.discard(operation)
             self._after_boundary.put(_CutTask(header, operation, buffer=None))
             return
-        buffer = self.model.take_buffer(for_install=False)
+        buffer = self.model.pool.take(for_install=False)
         if buffer is None:  # `stop` was called while we waited for a free buffer
             return
         self._make_ready(_CutTask(header, operation, buffer))
@@ -395,7 +324,7 @@ class Operations:
         self,
         header: InstallHeader,
         operation: InstallOperation | None,
-        files: Sequence[_InstallFiles],
+        files: Sequence[InstallFiles],
     ) -> None:
         """Decode the new version into a buffer. `files` has an item for each own portion."""
         fragment = header.fragment
@@ -403,7 +332,7 @@ class Operations:
         while not self._stopped:
             if self._install_locks[fragment].acquire(timeout=POLL_S):
                 break
-        buffer = self.model.take_buffer(for_install=True)
+        buffer = self.model.pool.take(for_install=True)
         if buffer is None:  # `stop` was called while we waited for a free buffer
             return
         accepted = [each.accepted for each in files if each.accepted is not None]
@@ -429,13 +358,15 @@ class Operations:
         taken = [self.ready.popleft() for _ in range(num_operations)]
         cuts = [task for task in taken if isinstance(task, _CutTask)]
         installs = [task for task in taken if isinstance(task, _InstallTask)]
-        copies = [FragmentCopy(task.header.fragment, task.buffer) for task in cuts if task.buffer]
-        writes = [
+        cut_copies = [
+            FragmentCopy(task.header.fragment, task.buffer) for task in cuts if task.buffer
+        ]
+        install_copies = [
             FragmentCopy(task.header.fragment, task.buffer, adds=task.header.rule == "keep")
             for task in installs
         ]
         with self._timed("between steps"):
-            events = self.model.carry_out(copies, writes)
+            events = self.model.carry_out(cut_copies, install_copies)
         # Installs go first: a cut is encoded as a change from the version that was just installed.
         for install in installs:
             install.events = events
@@ -446,7 +377,7 @@ class Operations:
             self._after_boundary.put(cut)
         self._before_boundary.difference_update(taken)
         done: list[Operation] = [task.operation for task in taken if task.operation is not None]
-        self._pending.difference_update(done)
+        self._pending_operations.difference_update(done)
         return done
 
     def settle(self) -> None:
@@ -458,7 +389,8 @@ class Operations:
 
     # ------------------------------------------------------------ in the "after" thread
 
-    def _finish(self) -> None:
+    def _finish_tasks(self) -> None:
+        """Finish the tasks that have passed their boundary, in order, until `stop`."""
         while True:
             task = self._after_boundary.get()
             match task:
@@ -481,8 +413,8 @@ class Operations:
             checksum = self.shard.advance(fragment, task.updates)
         self._install_locks[fragment].release()
         wait_for(task.events)
-        self.model.give_back(task.buffer)
-        if task.operation is not None:
+        self.model.pool.give_back(task.buffer)
+        if task.operation is not None:  # in the first process
             results = [self._ranks.receive(OperationResult, rank) for rank in self._peer_portions]
             task.operation.update.note_checksum(
                 checksum + sum(result.checksum for result in results)
@@ -505,42 +437,37 @@ class Operations:
         except NotFiniteError as error:
             not_finite = str(error)
         if task.buffer:
-            self.model.give_back(task.buffer)
+            self.model.pool.give_back(task.buffer)
         with self._timed("collect"):
-            if task.operation is not None:
+            if task.operation is not None:  # in the first process
                 self._collect(task.operation, encoded, not_finite)
             else:
-                result = OperationResult([portion.file.codec for portion in encoded], not_finite)
-                arrays = (array for file, shared in encoded for array in (*by_block(file), shared))
-                self._ranks.send(result, arrays, 0)
+                send_cut(self._ranks, encoded, not_finite)
 
     def _collect(self, operation: CutOperation, own: Sequence[Encoded], not_finite: str) -> None:
         """In the first process: receive all portions of a cut, and assemble the tiles."""
         tiles = self.model.layout.tiles[operation.fragment]
-        found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
+        by_tile: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
         # Not strict: a process that has found NaN values has encoded nothing.
         for portion, encoded in zip(self.shard.portions[operation.fragment], own, strict=False):
-            found[portion.tile.number].append((portion, encoded))
-        for rank, portions in self._peer_portions.items():
-            result = self._ranks.receive(OperationResult, rank)
-            not_finite = not_finite or result.not_finite
-            for portion, codec in zip(portions[operation.fragment], result.files, strict=False):
-                file = self._receive_file(codec, portion, rank)
-                # Blocks with several owners also come unencoded, for `put_together` to encode.
-                shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
-                self._ranks.receive_into(shared, rank)
-                found[portion.tile.number].append((portion, Encoded(file, shared)))
+            by_tile[portion.tile.number].append((portion, encoded))
+        for rank, by_fragment in self._peer_portions.items():
+            received, peer_error = receive_cut(self._ranks, by_fragment[operation.fragment], rank)
+            not_finite = not_finite or peer_error
+            for portion, encoded in received:
+                by_tile[portion.tile.number].append((portion, encoded))
+            del received  # so that each tile's portions are freed as soon as it is assembled
         if not_finite:
             operation.files.set_exception(NotFiniteError(not_finite))
         else:
             operation.files.set_result(
-                [put_together(tile, found.pop(tile.number)) for tile in tiles]
+                [put_together(tile, by_tile.pop(tile.number)) for tile in tiles]
             )
 
 
-def _files_of(operation: InstallOperation, portion: Portion) -> _InstallFiles:
+def _files_of(operation: InstallOperation, portion: Portion) -> InstallFiles:
     """The files of the tile that contains `portion`, as whole files."""
     number = portion.tile.number
     accepted = None if operation.accepted is None else operation.accepted.files.result()[number]
     update = operation.update.tiles[number]
-    return _InstallFiles(accepted, update.full, tuple(update.increments))
+    return InstallFiles(accepted, update.full, tuple(update.increments))

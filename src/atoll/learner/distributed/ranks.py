@@ -16,15 +16,13 @@ from __future__ import annotations
 
 import json
 import logging
-import math
-import struct
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import chain
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 import torch
@@ -35,6 +33,7 @@ from torch._C._distributed_c10d import BarrierOptions, PrefixStore
 from atoll.common.links import LinkError
 from atoll.learner.distributed.addresses import address_towards, gloo_at, reachable_address
 from atoll.learner.distributed.devices import HOST
+from atoll.learner.distributed.rank_status import STATUS_BYTES, RankStatus
 from atoll.learner.errors import JoinError
 from atoll.tensors.raw_bytes import byte_view
 from atoll.threads import log_crash, new_thread
@@ -53,54 +52,8 @@ EVERY_PROCESS = (
 )
 OWN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 """Without this variable, restarted processes may read stale addresses (PyTorch issue 135712)."""
-TEXT_BYTES = 400
-"""The room for `RankStatus.text`."""
-PROGRESS_BYTES = 4000
-"""The room for `RankStatus.progress`: enough for its longest possible JSON."""
 log = logging.getLogger("atoll.learner")
 T = TypeVar("T")
-
-
-class RankStatus(NamedTuple):
-    """What each process tells the others at a boundary (between two steps).
-
-    The fields from `stop` on are only read from the first process, except that any process may
-    report a crashed thread in `end` and `text`.
-    """
-
-    num_ready: int = 0
-    """How many operations the process has done or is ready to do, in total."""
-    num_steps: int = 0
-    """How many steps its optimizer has taken."""
-    tokens: int = 0
-    leaves_within_s: float = math.inf
-    """How long the process may take to leave the run. Infinite until it is told to leave."""
-    is_closing: bool = False
-    """Whether the process's loop has ended."""
-    stop: bool = False
-    """Ends `Together.cross_until` in all processes."""
-    joined: bool = False
-    now_s: float = 0.0
-    """The first process's monotonic clock."""
-    incarnation: int = 0
-    """A number that increases whenever the learner rejoins."""
-    progress: bytes = b""
-    """A `RunProgress` as JSON."""
-    end: int = 0
-    """Whether and how the learner has ended: one of the constants in `together.py`."""
-    code: str = ""
-    text: str = ""
-    """Why the learner has ended or, while it is running, why it can't reach the syncer."""
-
-    def pack(self, into: memoryview) -> None:
-        """Serialize the status in a fixed-size format."""
-        text = self.text.encode()[:TEXT_BYTES].decode(errors="ignore").encode()
-        before_code = self[:-2]
-        _STATUS.pack_into(into, 0, *before_code, self.code.encode(), text)
-
-
-_STATUS = struct.Struct(f"<qqqd???dq{PROGRESS_BYTES}sq32s{TEXT_BYTES}s")
-"""The binary format of a `RankStatus`: one item for each field, in the same order."""
 
 
 class Alone:
@@ -141,15 +94,16 @@ class Ranks:
         self.is_first = self.rank == 0
         """Whether this process talks to the syncer."""
         self._num_gathers = 0
+        """How often `start_gather` was called. It is part of `_arrival_key`."""
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
         self._store = PrefixStore("atoll", store)
         """torch's key-value store, in which waiting processes sign in (`_arrival_key`)."""
-        while isinstance(store, PrefixStore):
+        while isinstance(store, PrefixStore):  # only the innermost store has a host
             store = store.underlying_store
         # `init_process_group` gives its timeout to the store too.
         self.patience_s = max(MIN_TIMEOUT_S, store.timeout.total_seconds())  # type: ignore[attr-defined]
         """How long to wait for the others at a boundary."""
-        has_waited = self._start_late_warning()
+        wait_is_over = self._start_late_warning()
         try:
             self.address = self._find_address(getattr(store, "host", ""), join_s)
             """The IP address at which the other processes reach this process."""
@@ -165,7 +119,7 @@ class Ranks:
                 retryable=True,
             ) from error
         finally:
-            has_waited.set()
+            wait_is_over.set()
         # One group for each thread's messages, so that they needn't be ordered among each other.
         self._status_group, self._from_first_group, self._to_first_group = (
             self._gloo_group(timeout=FOREVER) for _ in range(3)
@@ -175,23 +129,24 @@ class Ranks:
         self.num_sent_bytes = 0
         self.num_received_bytes = 0
         """The totals of `send` and `receive_into`, for benchmarks."""
-        self._own_status = torch.empty(_STATUS.size, dtype=torch.uint8, device=HOST)
+        self._own_status = torch.empty(STATUS_BYTES, dtype=torch.uint8, device=HOST)
         self._statuses = [torch.empty_like(self._own_status) for _ in range(self.size)]
-        self._own_view = byte_view(self._own_status)
-        self._views = [byte_view(status) for status in self._statuses]
-        self._work: dist.Work | None = None
+        self._own_status_view = byte_view(self._own_status)
+        self._status_views = [byte_view(status) for status in self._statuses]
+        """The memory of `_statuses`, where a gather puts each process's packed `RankStatus`."""
+        self._open_gather: dist.Work | None = None
         """The gather of statuses that is under way, if any."""
 
     def _start_late_warning(self) -> threading.Event:
         """Warn about late processes after `WARN_S`, unless the returned event is set by then."""
-        has_waited = threading.Event()
+        wait_is_over = threading.Event()
 
         def warn_if_late() -> None:
-            if not has_waited.wait(WARN_S):
+            if not wait_is_over.wait(WARN_S):
                 log.warning("%s", self._who_is_late())
 
         new_thread("late", warn_if_late, on_crash=log_crash).start()
-        return has_waited
+        return wait_is_over
 
     def _arrival_key(self, rank: int) -> str:
         """The key that a process sets in the store to show that it has reached the current gather.
@@ -199,10 +154,12 @@ class Ranks:
         """
         return f"{self._num_gathers}/{rank}"
 
-    def _find_address(self, first_node: str, limit_s: float) -> str:
-        """Wait until all processes have written their address to the store, and return ours."""
+    def _find_address(self, store_host: str, limit_s: float) -> str:
+        """Wait until all processes have written their address to the store, and return ours.
+        `store_host` is the machine on which the store runs, or "" if it has none.
+        """
         keys = [self._arrival_key(rank) for rank in range(self.size)]
-        own = address_towards(first_node)
+        own = address_towards(store_host)
         until_s = time.monotonic() + limit_s
         self._store.set(keys[self.rank], own)
         while not self._store.check(keys):  # `wait` would keep `_who_is_late` from using the store
@@ -220,36 +177,33 @@ class Ranks:
     def start_gather(self, status: RankStatus) -> None:
         """Start gathering the statuses of all processes, without waiting."""
         self._num_gathers += 1
-        status.pack(self._own_view)
+        status.pack(self._own_status_view)
         # `dist.all_gather` would take twice as long.
-        self._work = self._status_group.allgather([self._statuses], [self._own_status])
+        self._open_gather = self._status_group.allgather([self._statuses], [self._own_status])
 
     def finish_gather(self) -> list[RankStatus]:
         """Wait for the last `start_gather`, and return the statuses by rank; empty if none is
         open.
         """
-        work, self._work = self._work, None
+        work, self._open_gather = self._open_gather, None
         if work is None:
             return []
         if not work.is_completed():
             self._wait(work)
         work.wait()
-        statuses = [_STATUS.unpack(view) for view in self._views]
-        return [
-            RankStatus._make((*numbers, _text(code), _text(text)))
-            for *numbers, code, text in statuses
-        ]
+        return [RankStatus.unpack(view) for view in self._status_views]
 
     def _wait(self, work: dist.Work) -> None:
         """Wait for a collective. Warns after `WARN_S`, and raises LinkError after `patience_s`."""
-        for limit_s in (min(WARN_S, self.patience_s), self.patience_s):
+        until_warning_s = min(WARN_S, self.patience_s)
+        for limit_s in (until_warning_s, self.patience_s):
             try:
                 work.wait(timedelta(seconds=limit_s))
             except RuntimeError:
                 if work.is_completed():  # it has failed, rather than timed out
                     with explain_lost_connection():
                         raise
-                if limit_s < self.patience_s:
+                if limit_s < self.patience_s:  # the first timeout only warns
                     self._store.set(self._arrival_key(self.rank), self.address)
                     time.sleep(1.0)  # let the others report that they are waiting too
                     log.warning("%s", self._who_is_late())
@@ -326,9 +280,9 @@ class Ranks:
 
     def agreed(self, work: Callable[[], T]) -> T:
         """Run the function in every process. If it fails in any, raise JoinError in all."""
-        own_error = ("", False)
+        own_error = ("", False)  # the message, and whether a retry may help
         try:
-            done = work()
+            result = work()
         except (LinkError, ValueError) as error:
             # As in a single process, a ValueError is a mistake in the model or the script.
             is_retryable = isinstance(error, LinkError) and error.retryable
@@ -337,14 +291,15 @@ class Ranks:
         if any(messages):
             rank = next(rank for rank, text in enumerate(messages) if text)
             # Name the process, unless all have the same error or it is the first process's.
-            at = "" if len(set(messages)) == 1 or rank == 0 else f"process {rank}: "
-            raise JoinError(f"{at}{messages[rank]}", retryable[rank])
-        return done
+            prefix = "" if len(set(messages)) == 1 or rank == 0 else f"process {rank}: "
+            raise JoinError(f"{prefix}{messages[rank]}", retryable[rank])
+        return result
 
     def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
         """Set up a process group for each *team*, the ranks that hold replicas of the same values.
         `broadcast` uses them. The training's groups are reused where they have the same ranks.
         """
+        # The training's groups that this process is in: the world, and those of its DTensors.
         meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
         groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
         own_groups = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
@@ -356,7 +311,7 @@ class Ranks:
             cpu_group = group
             if "cpu:" not in dist.get_backend_config():  # NCCL can't send offloaded weights
                 cpu_group = self._gloo_group(ranks=team)
-            self._team_groups[team, False] = group
+            self._team_groups[team, False] = group  # for tensors that aren't on the CPU
             self._team_groups[team, True] = cpu_group
 
     # ------------------------------------------------------------ in background threads
@@ -372,7 +327,9 @@ class Ranks:
                 self.num_sent_bytes += tensor.nbytes
 
     def receive(self, kind: Any, source: int) -> Any:
-        """Receive the value of a `send`. Then call `receive_into` for each of its tensors."""
+        """Receive the value of a `send`, as the type `kind`. Then call `receive_into` for each of
+        its tensors.
+        """
         size = torch.empty(1, dtype=torch.int64, device=HOST)
         self.receive_into(size, source)
         body = torch.empty(int(size), dtype=torch.uint8, device=HOST)
@@ -389,10 +346,6 @@ class Ranks:
                     group=self._to_first_group if self.is_first else self._from_first_group,
                 )
             self.num_received_bytes += tensor.nbytes
-
-
-def _text(padded: bytes) -> str:
-    return padded.rstrip(b"\0").decode()
 
 
 @contextmanager

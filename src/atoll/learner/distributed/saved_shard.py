@@ -49,6 +49,7 @@ LEFT_FREE_BYTES = 256 << 20
 """Nothing is written to a disk that is this full, because the syncer's log may be on it."""
 DESCRIPTION = "shard.json"
 READ_ERRORS = (OSError, SafetensorError, LookupError, ValueError, RuntimeError, msgspec.DecodeError)
+"""What reading a missing, damaged or foreign file can raise."""
 
 log = logging.getLogger("atoll.learner")
 
@@ -61,8 +62,11 @@ class ShardDescription(msgspec.Struct, frozen=True):
     rank: int
     num_processes: int
     boxes: dict[str, Box]
+    """Which part of each tensor this process has, by name."""
     layout: dict[str, Any]
+    """The model's tensors and fragments, from `Layout.to_dict`."""
     files: ModelFiles
+    """The config and tokenizer files for exporting the model."""
 
 
 def about_shard(run_id: str, division: Division, rank: int) -> str:
@@ -76,7 +80,9 @@ def fragment_file(folder: Path, fragment: int) -> Path:
 
 
 def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
-    """A file's values, and their version and digest. Raises one of `READ_ERRORS`."""
+    """A file's values, and their version and digest. Raises one of `READ_ERRORS`, also if it wasn't
+    written for the run and shard that `about` identifies (`about_shard`).
+    """
     with safe_open(path, "pt") as file:
         metadata = file.metadata() or {}
         if metadata.get("about") != about:
@@ -94,8 +100,9 @@ def share_done_in(path: Path) -> float:
         return float((file.metadata() or {}).get("share_done", 1.0))
 
 
-def _crc(values: Tensor, version: str) -> str:
-    return str(zlib.crc32(byte_view(values), zlib.crc32(version.encode())))
+def _crc(values: Tensor, version_json: str) -> str:
+    """One checksum for both the values and the version that the file claims to have."""
+    return str(zlib.crc32(byte_view(values), zlib.crc32(version_json.encode())))
 
 
 def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
@@ -104,19 +111,20 @@ def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
     """
     entry = {"dtype": "F32", "shape": [len(values)], "data_offsets": [0, values.nbytes]}
     text = json.dumps({"__metadata__": metadata, "values": entry}).encode()
-    text += b" " * (-len(text) % 8)
+    text += b" " * (-len(text) % 8)  # so that the values begin at a multiple of 8 bytes
     return len(text).to_bytes(8, "little") + text
 
 
 class SavedShard:
     """Saves the shard `values` in `folder`, and loads it from there. Does nothing without a folder.
 
-    `about` comes from `about_shard`. `machine_bytes` is the size of all shards on the site's
+    `values` has one flat float32 tensor for each fragment. `about` comes from `about_shard`, and a
+    file is only loaded if it has the same. `machine_bytes` is the size of all shards on the site's
     fullest machine, which determines how often a fragment may be saved. `share_done` returns the
-    run's progress, which is recorded in each file.
+    run's progress from 0 to 1, which is recorded in each file.
 
     The writing thread reads `values` without a lock, so that it never delays an install. Instead,
-    it discards its file if the fragment has changed meanwhile (`_current`).
+    it discards its file if the fragment has changed meanwhile (`_in_memory`).
     """
 
     def __init__(
@@ -129,20 +137,21 @@ class SavedShard:
     ):
         self._folder, self._about, self._values = folder, about, values
         self._share_done = share_done
-        self._pause_s = max(EVERY_S, machine_bytes / WRITTEN_PER_S)
+        self._save_interval_s = max(EVERY_S, machine_bytes / WRITTEN_PER_S)
         """The least time between two saves of the same fragment."""
-        self._saved_s = [-math.inf] * len(values)
+        self._last_due_at_s = [-math.inf] * len(values)
         """For each fragment, when `is_due` last said to save it."""
-        self._current: list[Version | None] = [None] * len(values)
+        self._in_memory: list[Version | None] = [None] * len(values)
         """For each fragment, the version in `values`. None until installed, and during updates."""
-        self._written: list[Version | None] = [None] * len(values)
+        self._on_disk: list[Version | None] = [None] * len(values)
         """For each fragment, the version that this process has last written to disk, if any."""
         self._is_stopped = False
         self._has_warned = False
         self.description: ShardDescription | None = None
         """The content of `shard.json`. `join` sets it before the first install."""
         self._save_queue = queue.SimpleQueue[tuple[int, Version] | None]()
-        self._thread = new_thread("shard", self._run, on_crash=log_crash)
+        """The fragments and versions that the thread should save. None ends the thread."""
+        self._thread = new_thread("shard", self._save_queued, on_crash=log_crash)
 
     def load(self, fragment: int) -> tuple[int, str] | None:
         """Read a fragment into the shard. Returns its version and digest, if the file is usable."""
@@ -160,12 +169,15 @@ class SavedShard:
         return version
 
     def is_due(self, fragment: int) -> bool:
-        """Whether to save the version that is installed next. Returning True starts the pause until
+        """Whether to save the version that is installed next. Returning True starts the wait for
         the fragment's next save.
         """
-        if self._folder is None or time.monotonic() < self._saved_s[fragment] + self._pause_s:
+        if (
+            self._folder is None
+            or time.monotonic() < self._last_due_at_s[fragment] + self._save_interval_s
+        ):
             return False
-        self._saved_s[fragment] = time.monotonic()
+        self._last_due_at_s[fragment] = time.monotonic()
         return True
 
     @contextmanager
@@ -173,9 +185,9 @@ class SavedShard:
         """Wrap the update of a fragment's shard to `version`. With `saves`, it is saved
         afterwards.
         """
-        self._current[fragment] = None
+        self._in_memory[fragment] = None
         yield
-        self._current[fragment] = version
+        self._in_memory[fragment] = version
         if saves and self._folder is not None:
             if self._thread.ident is None:  # it hasn't been started yet
                 self._thread.start()
@@ -200,11 +212,11 @@ class SavedShard:
             return
         if self._thread.is_alive():
             self._thread.join()
-        for fragment, version in enumerate(self._current):
-            if version is not None and version is not self._written[fragment]:
+        for fragment, version in enumerate(self._in_memory):
+            if version is not None and version is not self._on_disk[fragment]:
                 self._save(self._folder, fragment, version)
 
-    def _run(self) -> None:
+    def _save_queued(self) -> None:
         assert self._folder is not None
         for fragment, version in iter(self._save_queue.get, None):
             if self._is_stopped:
@@ -212,6 +224,7 @@ class SavedShard:
             self._save(self._folder, fragment, version)
 
     def _save(self, folder: Path, fragment: int, version: Version) -> None:
+        """Try to save a fragment. Training goes on if that fails, with a single warning."""
         temporary = folder / "new"
         try:
             self._write(temporary, fragment, version)
@@ -225,22 +238,26 @@ class SavedShard:
 
     def _write(self, temporary: Path, fragment: int, version: Version) -> None:
         """Write a fragment to `temporary`, and rename that over the fragment's file."""
-        if self._current[fragment] is not version:  # a newer install has come first
+        if self._in_memory[fragment] is not version:  # a newer install has come first
             return
         values, folder = self._values[fragment], temporary.parent
         folder.mkdir(parents=True, exist_ok=True)
         # Write the description with the first file, as the folder may have one from another run.
-        is_described = any(self._written) and (folder / DESCRIPTION).exists()
+        is_described = any(self._on_disk) and (folder / DESCRIPTION).exists()
         if self.description is not None and not is_described:
             write_whole(folder / DESCRIPTION, msgspec.json.encode(self.description).decode())
-        text = json.dumps([version.version, version.digest])
-        metadata = {"about": self._about, "version": text, "crc32": _crc(values, text)}
+        version_json = json.dumps([version.version, version.digest])
+        metadata = {
+            "about": self._about,
+            "version": version_json,
+            "crc32": _crc(values, version_json),
+        }
         metadata["share_done"] = str(self._share_done())
         if shutil.disk_usage(folder).free < values.nbytes + LEFT_FREE_BYTES:
             raise OSError(f"{folder} would leave less than {LEFT_FREE_BYTES >> 20} MiB free")
         with temporary.open("wb") as file:
             file.write(_header(values, metadata))
             file.write(byte_view(values))
-        if self._current[fragment] is version:  # otherwise an install changed it meanwhile
+        if self._in_memory[fragment] is version:  # otherwise an install changed it meanwhile
             temporary.replace(fragment_file(folder, fragment))
-            self._written[fragment] = version
+            self._on_disk[fragment] = version
