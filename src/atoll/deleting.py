@@ -21,6 +21,7 @@ from typing import Protocol
 
 
 def _below(folder: str, patterns: Iterable[str]) -> list[str]:
+    """The same patterns, inside the folders that match `folder`."""
     return [f"{folder}/{pattern}" for pattern in patterns]
 
 
@@ -33,25 +34,41 @@ def _with_drafts(names: str) -> str:
 # A group must not contain a slash, because `delete_own` splits the patterns there.
 IN_STORE = (
     r"(run-id|run\.invite)",
+    # log/000000000017: an entry of the syncer's log, or a snapshot of its state
     r"(log|snap)/[0-9]{12}",
+    # doc/status/000000000003: a numbered edition of a document
     r"doc/(status|history|model-files|run-file|placement)/[0-9]{12}",
+    # f/03/00000017-0002-000031.step.0005: a piece of the model (`common/store/log/chain.py`)
     r"f/[0-9]+/[0-9]{8}-[0-9]+-[0-9]+\.(step|all)\.(spare|folded|rounded)?[0-9]+",
+    # in/gpu-.any/gpu-3.5f3c91.00000017: a message to or from the syncer, if there is no network
+    # link (`common/protocol/letters.py`). The next pattern is for uploads that go the same way.
     r"(in|to)/[^/]+/[A-Za-z0-9_-]*\.[0-9a-f]+\.[0-9]{8,12}",
     r"up/[^/]+/[A-Za-z0-9_-]*\.(pseudo-gradients|initial)-[^/]+\.[0-9]{4,}",
+    # A test of the store, and a file that is still being written (`common/store/folder.py`).
     r"probe/[0-9a-f]{16}",
     r"\.new/[0-9a-f]{8}-[0-9]+",
 )
 """Atoll's files in a run's store: the log, the model's versions, and messages."""
 IN_MODEL_COPY = (r"([0-9]+\.safetensors|new)", _with_drafts(r"shard\.json"))
-"""The files of the copy of the model that a site keeps for restarts."""
+"""The files of the copy of the model that a site keeps for restarts, such as 3.safetensors.
+
+`learner/distributed/saved_shard.py` writes them.
+"""
 _IN_LEARNER_FOLDERS = (
+    # learners/a/metrics.jsonl. The file a.over says that site a has seen the run end.
     r"learners/[^/]+/(run\.invite|revoked|metrics\.jsonl|[^/]+\.over)",
+    # What the site has last heard from the syncer (`launcher/node/keeper.py`).
     "learners/[^/]+/" + _with_drafts(r"heard\.json"),
+    # learners/a/a.0.model/: the copy of the model at rank 0
     *_below(r"learners/[^/]+/[^/]+\.[0-9]+\.model", IN_MODEL_COPY),
 )
 IN_PART = (
+    # What the launcher uploads.
     _with_drafts(r"start\.sh|part\.json|secrets\.sh|work\.tgz"),
+    # How the part is doing (`launcher/engines/here.py`), and notes on its copy of the user's
+    # working folder (`deleting.sh`).
     r"(stamp|ended|lock|pid|state\.json|begun|set-up|copies|copy-notes)",
+    # node-HOST...: each machine's own files, since the machines of a site may share the folder
     r"node-[^/]+\.(new|boot)",
     "node-[^/]+/" + _with_drafts(r"run\.invite|tunnel\.key|tunnel\.hosts"),
 )
@@ -59,15 +76,21 @@ IN_PART = (
 TIED_TO_RUN_ID = (
     _with_drafts(r"run\.toml|report\.json"),
     "keys/" + _with_drafts(r"secret|tunnel|server\.pem|server\.key"),
+    # tapes/NAME/00000001.tape: a recording of a process's decisions
     r"tapes/[^/]+/[0-9]{8}\.tape",
     r"learners/[^/]+/run\.invite",
     "up/" + _with_drafts("has-run|was-fetched"),
+    # The run's store, unless that is in a bucket or a shared folder.
     *_below("state/[^/]+", IN_STORE),
 )
-"""The files in a run's folder that become invalid when the run gets a new ID."""
+"""The files in a run's folder that become invalid when the run gets a new ID.
+
+`launcher/config/run_folder.py` describes that folder, and most files here and in the next list.
+"""
 IN_RUN_FOLDER = (
     *TIED_TO_RUN_ID,
     _with_drafts(r"page\.html|published\.jsonl"),
+    # up/: the records of `atoll up`, and in up/here/ the parts that run on this machine
     "up/" + _with_drafts(r"places\.json|left-off\.json|experiment\.json|relay\.json|relay\.lock"),
     "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json"),
     r"up/claims/[0-9a-f]{64}(\.wrote)?",
@@ -81,19 +104,25 @@ PACKAGES = "atoll-packages"
 
 Beside each folder NAME in it, the file NAME.files lists what was installed there.
 """
+# Only `find` reads these, so a group may contain a slash, and `.*` matches at any depth. It is
+# only used in Atoll's temporary folders, and on the way to Python's caches.
 _IN_REMOTE_PART = (
     *IN_PART,
     *_IN_LEARNER_FOLDERS,
+    # run-ID/: the syncer's own run folder
     *_below("run-[0-9a-f]+", (*IN_RUN_FOLDER, _with_drafts(r"run\.invite"))),
     rf"{PACKAGES}/(atoll\.tgz|[^/]+\.files)",
+    # Left by an interrupted `pip install`.
     rf"{PACKAGES}/draft[^/]*/.*",
     rf"{PACKAGES}/.*/__pycache__/[^/]*\.(pyc|nbi|nbc)",
+    # Left by an interrupted update of work/, the copy of the user's working folder.
     r"copying-[A-Za-z0-9]{6}/.*",
     r"work/(.*/)?__pycache__/[^/]*\.pyc",
 )
 REMOTE_NAMES = r"\./(" + "|".join(_IN_REMOTE_PART) + ")"
 """Matches Atoll's files in a part's folder on another machine, for `find` in `deleting.sh`."""
 is_stored_name = re.compile("|".join(IN_STORE)).fullmatch
+"""Whether a name in a run's store is one of Atoll's."""
 
 
 class _Store(Protocol):
@@ -124,7 +153,8 @@ def delete_own(folder: Path, patterns: Sequence[str]) -> None:
     """
     if not folder.is_dir():
         return
-    # Split each pattern at its first slash, ignoring the slash in [^/].
+    # Split each pattern at its first slash, ignoring the slash in [^/]. That gives [file name] or
+    # [folder name, pattern inside it]: "keys/secret" becomes ["keys", "secret"].
     splits = [re.split(r"(?<!\^)/", pattern, maxsplit=1) for pattern in patterns]
     for path in list(folder.iterdir()):
         matching = [split for split in splits if re.fullmatch(split[0], path.name)]

@@ -1,8 +1,8 @@
 """`atoll doctor --device`: check training on a device, such as a GPU.
 
-`demo/device_trial.py` trains a small run there, and times Atoll's work. This module judges the
-results, and estimates the time, memory and disk space that Atoll would add for the user's model.
-Under torchrun, every process runs the check.
+`demo/device_trial.py` trains a small run there, and `demo/device_timing.py` times Atoll's work.
+This module judges the results, and estimates the time, memory and disk space that Atoll would add
+for the user's model. Under torchrun, every process runs the check.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from atoll.simulator.costs import needs_per_gpu
 from atoll.tensors.sizes import DISK_SHARE, Needs
 
 if TYPE_CHECKING:
-    from atoll.demo.device_trial import Timed
+    from atoll.demo.device_timing import Timed
 
 PLEASE_REPORT = "please report this, with this output"
 
@@ -33,6 +33,7 @@ def examine_device(device_name: str, params: int, directory: Path) -> list[Findi
     """
     # Deferred: importing torch takes seconds.
     from atoll.common.links import LinkError
+    from atoll.demo import device_timing as timing
     from atoll.demo import device_trial as trial
 
     try:
@@ -40,8 +41,8 @@ def examine_device(device_name: str, params: int, directory: Path) -> list[Findi
             _progress(f"training a small model on {device} and on the CPU")
             trained, cpu_digest = trial.train_beside_cpu(device)
             _progress("timing cuts and installs")
-            timed = trial.time_stages(device, params)
-            free_device_bytes = trial.free_device_bytes(device)
+            timed = timing.time_stages(device, params)
+            free_device_bytes = timing.free_device_bytes(device)
     except (LinkError, ValueError, RuntimeError) as error:
         return [Finding("device", "fail", str(error))]
     world_size = int(os.environ.get("WORLD_SIZE", "1"))

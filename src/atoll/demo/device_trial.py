@@ -1,8 +1,8 @@
 """Tests that Atoll works on a device such as a GPU, for `atoll doctor --device`.
 
 `train_beside_cpu` runs a small real run with two sites, one on the device and one on the CPU.
-`time_stages` measures how long it takes to *cut* a fragment (compute and encode its
-pseudo-gradient) and to *install* a merged version.
+The device's site restarts and evaluates on the way, and both must end with the same model.
+`device_timing.py` measures the device's speed.
 
 Under torchrun, all processes call these functions, and together they are the device's site. The CPU
 site is a child process: `python -m atoll.demo.device_trial INVITE`.
@@ -30,26 +30,13 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.learner.channel import Channel
 from atoll.learner.distributed.devices import has_streams
-from atoll.learner.distributed.operations import (
-    CutOperation,
-    InstallOperation,
-    Operation,
-    Operations,
-)
-from atoll.learner.distributed.ranks import Alone, Ranks
-from atoll.learner.distributed.setup import operations_for
-from atoll.learner.distributed.weights import Weights, reshard
+from atoll.learner.distributed.weights import reshard
 from atoll.learner.join import join
 from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions
-from atoll.tensors import Layout
-from atoll.tensors.fastest import FASTEST
-from atoll.tensors.published import TileUpdate, Update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.shards import is_sharded
-from atoll.tensors.tile_files import TileFile
 
 WIDTH = 40
 """The width of the tiny model's layers."""
@@ -58,10 +45,8 @@ STEP_S = 0.03
 """A pause in each step, so that the run lasts long enough for merges and a restart."""
 RESTART_AT = 0.3
 """The share of the run after which the device's site restarts."""
-SAMPLE_SHAPE = (6144, 4096)
-"""The shape of each process's shard of the timed fragment. Times scale with the size."""
-LIMIT_S = 300.0
-OPTIONS = SiteOptions(join_s=LIMIT_S, max_alone_s=30.0)
+JOIN_TIMEOUT_S = 300.0
+OPTIONS = SiteOptions(join_s=JOIN_TIMEOUT_S, max_alone_s=30.0)
 
 
 class TrialError(ValueError):
@@ -78,20 +63,6 @@ class Trained:
     last_loss: float
     digest: str
     """The SHA-256 of the final model's parameters."""
-
-
-@dataclass(frozen=True, slots=True)
-class Timed:
-    """Measured times, in seconds per parameter of a model that is sharded over these processes."""
-
-    cut_s: float
-    """The wall-clock time of a cut."""
-    install_s: float
-    """The wall-clock time of an install."""
-    stages_s: dict[str, float]
-    """The first process's CPU time for each stage of a cut and an install."""
-    why_slow: str
-    """Why the fused kernels couldn't be used; empty if they could."""
 
 
 @contextmanager
@@ -111,9 +82,6 @@ def on_device(name: str) -> Iterator[torch.device]:
             dist.init_process_group(dist.get_default_backend_for_device(device))
             stack.callback(dist.destroy_process_group)
         yield device
-
-
-# ---------------------------------------------------------------- a small run
 
 
 def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
@@ -152,9 +120,11 @@ def _start(stack: ExitStack, log: IO[str], *arguments: object) -> subprocess.Pop
 
     The CPU site's stdout is a pipe. All other output goes to `log`.
     """
+    # Without WORLD_SIZE, the child doesn't take itself for one of torchrun's processes.
     environment = {key: value for key, value in os.environ.items() if key != "WORLD_SIZE"}
     command = [sys.executable, "-m", *map(str, arguments)]
-    out = subprocess.PIPE if __name__ in arguments else log
+    is_cpu_site = __name__ in arguments  # it runs this module
+    out = subprocess.PIPE if is_cpu_site else log
     child = subprocess.Popen(command, stdout=out, stderr=log, text=True, env=environment)
     stack.enter_context(child)
     stack.callback(child.kill)
@@ -183,8 +153,8 @@ class _TrialTrainer:
     def loss(self) -> Tensor:
         inputs = torch.randn(64, WIDTH, generator=self._generator).to(self.device)
         outputs = self.model[1](self.model[0](inputs).bfloat16())
-        found: Tensor = (outputs - inputs.flip(1)).square().mean()
-        return found
+        loss: Tensor = (outputs - inputs.flip(1)).square().mean()
+        return loss
 
     def step(self, learner: Learner) -> bool:
         """Take a training step. Returns whether to keep training."""
@@ -196,7 +166,7 @@ class _TrialTrainer:
         return learner.step(tokens=64, loss=loss)
 
     @torch.no_grad()
-    def score(self) -> float:
+    def evaluate(self) -> float:
         loss = float(self.loss())
         reshard(self.model)  # FSDP2 stays gathered after a forward pass without a backward pass
         return loss
@@ -216,7 +186,7 @@ def train(
     with tempfile.TemporaryDirectory(prefix="atoll-") as folder:
         options = replace(OPTIONS, checkpoint=Path(folder))
         trainer = _TrialTrainer(device)
-        first_loss = trainer.score()
+        first_loss = trainer.evaluate()
         with _join(trainer, invite, "device", options) as learner:
             on_joined()
             while trainer.step(learner) and learner.progress < RESTART_AT:
@@ -228,10 +198,11 @@ def train(
             _check_evaluation(trainer, learner, first_loss)
             if should_continue:
                 _train_to_the_end(trainer, learner)
-    return Trained(first_loss, trainer.score(), trainer.digest())
+    return Trained(first_loss, trainer.evaluate(), trainer.digest())
 
 
 def _join(trainer: _TrialTrainer, invite: str, name: str, options: SiteOptions) -> Learner:
+    # Keep the learner's warnings out of the output of `atoll doctor`.
     logging.getLogger("atoll").addHandler(logging.NullHandler())
     return join(trainer.model, trainer.optimizer, invite=invite, name=name, options=options)
 
@@ -240,7 +211,7 @@ def _check_evaluation(trainer: _TrialTrainer, learner: Learner, first_loss: floa
     """Check that `learner.merged()` loads a trained model, then restores the site's weights."""
     own = trainer.digest()
     with learner.merged():
-        loss = trainer.score()
+        loss = trainer.evaluate()
     if not loss < first_loss:
         raise TrialError(f"after a restart, the merged model is no better than at first: {loss:g}")
     if trainer.digest() != own:
@@ -262,84 +233,6 @@ def _run_cpu_site(invite: str) -> None:
         print(flush=True)
         _train_to_the_end(trainer, learner)
     print(trainer.digest())
-
-
-# ---------------------------------------------------------------- timing
-
-
-def time_stages(device: torch.device, params: int) -> Timed:
-    """Time a few cuts and installs of one fragment, without a syncer, and return the fastest.
-
-    The kernels are chosen as for a model with `params` parameters.
-    """
-    ranks = Ranks(LIMIT_S) if dist.is_initialized() else Alone()
-    local = tensor = torch.zeros(SAMPLE_SHAPE, device=device)
-    if dist.is_initialized():
-        from torch.distributed.tensor import DTensor, Shard
-
-        mesh = init_device_mesh(device.type, (ranks.size,))
-        tensor = DTensor.from_local(local, mesh, [Shard(0)])
-    layout = Layout.from_tensors({"weight": tensor}, 1)  # a model with a single fragment
-    channel = Channel()  # carries wake-ups and errors from the background threads
-    # `operations` executes cuts and installs, as it would between a learner's training steps.
-    operations = operations_for(ranks, layout, Weights({"weight": tensor}), channel)
-    # Choose the kernels, and wait until they are ready, so that this isn't part of the timing.
-    FASTEST.expect(params)
-    FASTEST.settle()
-    # Only rank 0 handles the fragment's files (one for each *tile*, or piece).
-    tiles = layout.tiles[0] if ranks.is_first else ()
-
-    def timed(operation: Operation) -> float:
-        """Run an operation. Returns the slowest rank's time, in seconds per parameter."""
-        ranks.exchange(None)  # a barrier, so that all ranks begin together
-        began_s = time.monotonic()
-        _carry_out(operations, operation if ranks.is_first else None, channel)
-        return max(ranks.exchange(time.monotonic() - began_s)) / layout.numel  # type: ignore[no-any-return]
-
-    operations.start()
-    try:
-        # Install zeros as version 0, because a cut is the difference from the installed version.
-        zeros = [TileUpdate(TileFile.of("bf16", torch.zeros(tile.size))) for tile in tiles]
-        timed(InstallOperation(fragment=0, rule="set", update=Update(0, "", zeros)))
-        found = []
-        for version in range(1, 4):
-            local.normal_()  # stands in for training
-            operations.spent_s.clear()
-            cut = CutOperation(fragment=0, codec="int4")
-            cut_s = timed(cut)
-            files = cut.files.result() if ranks.is_first else []
-            # Install our own pseudo-gradient as the next version, as if it had been merged.
-            updates = [TileUpdate(increments=(file,)) for file in files]
-            update = Update(version, "", updates)
-            install_s = timed(
-                InstallOperation(fragment=0, rule="keep", update=update, accepted=cut, scale=1.0)
-            )
-            stages_s = {
-                name: spent_s / layout.numel for name, spent_s in operations.spent_s.items()
-            }
-            found.append(Timed(cut_s, install_s, stages_s, FASTEST.trouble))
-        return min(found, key=lambda timing: timing.cut_s + timing.install_s)
-    finally:
-        operations.stop(LIMIT_S)
-
-
-def _carry_out(operations: Operations, operation: Operation | None, channel: Channel) -> None:
-    """Run one cut or install to completion. All ranks call this; only rank 0 has `operation`."""
-    if operation is not None:
-        operations.order(operation)
-    while not operations.ready:
-        channel.wake.wait(LIMIT_S)
-        channel.wake.clear()
-        channel.check()
-    operations.carry_out(1)
-    operations.settle()
-    channel.check()
-
-
-def free_device_bytes(device: torch.device) -> int | None:
-    """The device's free memory, if torch can tell."""
-    ask = getattr(getattr(torch, device.type, None), "mem_get_info", None)
-    return None if ask is None else int(ask(device)[0])
 
 
 if __name__ == "__main__":

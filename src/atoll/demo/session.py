@@ -20,7 +20,8 @@ from atoll.common.observe.tape.read import read_tapes
 from atoll.common.protocol.invite import read_invite
 from atoll.common.watcher import tell_evaluation
 from atoll.demo.file import DemoFile
-from atoll.demo.report import KILL, Fault, Report, build_report, heal
+from atoll.demo.healing import heal
+from atoll.demo.report import KILL, Fault, Report, build_report
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.progress import Progress
 from atoll.launcher.up import Launch

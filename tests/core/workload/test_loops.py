@@ -20,8 +20,8 @@ from atoll.core.received import Received
 from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
 from atoll.core.workload.dealing import LoaderState
 from atoll.core.workload.loop_orders import IS_LATE
+from atoll.core.workload.slice_sizes import slices_for
 from atoll.core.workload.slicer import Slicer
-from atoll.core.workload.slices import slices_for
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from atoll.common.observe.tape.read import read_tapes
-from atoll.demo.report import Fault, heal
+from atoll.demo.healing import heal
+from atoll.demo.report import Fault
 from atoll.simulator.world import World
 from common.observe.tape.recorded import stormy_run
 

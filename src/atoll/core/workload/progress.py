@@ -19,7 +19,7 @@ Progress has four measures, because it has four consumers:
 
     measure             unit     is                                   used for
     state.progress      work     all three parts above                the input of `ledger.count`
-    count.trained       work     that, less any dataset's surplus     stopping the sites
+    count.trained       work     that, less work beyond what is due   stopping the sites
     state.done          0 to 1   that, as a fraction of the length    learning rate schedules
     fraction_to_show    0 to 1   that, less the steps under way       progress bars
 
@@ -64,7 +64,8 @@ def _fraction_counted(state: WorkloadState, member: MemberView) -> float:
 
 def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> None:
     """Compute the run's progress again, and which sites are *resting*: stopped until needed."""
-    state.progress = run.mean_over_fragments([fragment.spent for fragment in state.view.fragments])
+    merged_by_fragment = [fragment.spent for fragment in state.view.fragments]
+    state.progress = run.mean_over_fragments(merged_by_fragment)
     if state.view.has_quorum(settings):  # otherwise there are too few sites to merge anything
         state.progress += state.unmerged
     count = ledger.count(state, settings, run)
@@ -86,12 +87,12 @@ def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
 
 def _trained_sites(state: WorkloadState, count: ledger.Count) -> list[str]:
     """The sites that have nothing left to train, while other sites' datasets aren't done."""
-    if not count.is_pool_trained:  # there is still work that any site may do
+    if not count.is_pool_trained:  # the pool is the work that any site may do
         return []
     unfinished = [dataset for dataset in count.datasets if not ledger.is_trained(dataset)]
-    needed = {number for dataset in unfinished for number in dataset.seats}
+    needed_seats = {number for dataset in unfinished for number in dataset.seats}
     seats = sorted(state.seats.taken.items())  # a seat is a site's number in the run
-    return [seat.site for number, seat in seats if seat.site and number not in needed]
+    return [seat.site for number, seat in seats if seat.site and number not in needed_seats]
 
 
 def must_stop(state: WorkloadState, member: MemberView) -> bool:
@@ -117,18 +118,25 @@ def fraction_to_show(state: WorkloadState, run: RunSettings, count: ledger.Count
         return run.share_skipped
     if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
-    # If every loop was restarted, the run lasts until the leading loop ends, whatever is merged.
-    if state.loops.have_begun_again and (leader := loops.share_of_leader(state)) is not None:
-        return leader
-    under_way = math.fsum(
+    # If every loop was restarted, the run lasts until the furthest one ends, whatever is merged.
+    if state.loops.have_begun_again and (furthest := loops.share_of_leader(state)) is not None:
+        return furthest
+    finished = max(count.merged, count.trained - _work_under_way(state, run))
+    return min(1.0, (skipped + finished) / (skipped + length))
+
+
+def _work_under_way(state: WorkloadState, run: RunSettings) -> float:
+    """The part of the unmerged work that isn't trained yet.
+
+    `steps_ahead` is how many more steps a site would finish if it were told to stop now: usually 1.
+    """
+    return math.fsum(
         _fraction_counted(state, member)
         * member.report.steps_ahead
         * step_worth(state, run, member)
         for member in state.view.roster.everybody()
         if state.life_of(member).unmerged
     )
-    finished = max(count.merged, count.trained - under_way)
-    return min(1.0, (skipped + finished) / (skipped + length))
 
 
 def step_share(state: WorkloadState, run: RunSettings, member: MemberView) -> float:

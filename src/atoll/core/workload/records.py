@@ -3,30 +3,32 @@
 The syncer writes each lasting decision to its log as a *record*: a kind, and fields that are
 strings. The same code applies a record live and after a restart, so both give the same state.
 
-    incarnation, departed        a site has joined, or has left           `joining.py`
-    phase                        the run has entered a phase
-    listed                       `atoll up` has started these sites       `absences.py`
-    finished, retired, gave_up   a site won't be back                     `absences.py`
-    lease, read                  samples were leased, or are in the model `leases.py`
-    seat                         how far a seat has read in its stream    `seats.py`
-    loop                         which seat a plain loop has              `loop_seats.py`
-    slices                       how the seats divide each batch          `slices.py`
-    non-iid                      the data has turned out to be non-IID    `shares.py`
+    kind          meaning                                  the code that writes it
+    incarnation   a site has joined                        `joining.py`
+    departed      a site has left, or is lost              the method, and `absences.py`
+    phase         the run has entered a phase              the method
+    listed        `atoll up` has started these sites       `absences.py`
+    finished      a site's loop has ended by itself        `absences.py`
+    retired       a site is no longer expected             `absences.py`
+    gave_up       a site's command has failed for good     `absences.py`
+    lease, read   samples were leased, or are merged       `orders.py`
+    seat          how far a seat has read in its stream    `orders.py`
+    loop          which seat a plain loop has              `loop_seats.py`
+    slices        how the seats divide each batch          `slices.py`
+    non-iid       the data has turned out to be non-IID    `merges.py`
 
 A *life* lasts from when a site joins until it leaves, and its number is the *incarnation*. A *seat*
-is a numbered place in the run, which a replacement site inherits. Some fields say "row" for a
-sample, because old logs must stay readable.
+is a numbered place in the run, which a replacement site inherits (`seat_records.py`). A *plain
+loop* is a script that runs to its own end.
+
+The field `learner` is a site's name. A flag is true if its field is present. Some fields say "row"
+or "item" for a sample, because old logs must stay readable.
 
 The method applies each record after this module, so `state.view` shows the run as it was before.
 """
 
 from __future__ import annotations
 
-import json
-from dataclasses import replace
-from itertools import count
-
-from atoll.core.batch_slices import BatchSlice
 from atoll.core.bounded import remember
 from atoll.core.events import NEVER
 from atoll.core.method.interface import Fields, MemberView
@@ -35,19 +37,19 @@ from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.scaling import outer_momentum
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import GAVE_UP, INITIAL, LEFT, TRAINING
-from atoll.core.workload import absences, joining
+from atoll.core.workload import absences, joining, seat_records
 from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook, blocks_in
 from atoll.core.workload.length import EDITS
-from atoll.core.workload.seats import LoopEnd, Seat
-from atoll.core.workload.state import Life, Loops, Missing, Slicing, TrustedSite, WorkloadState
+from atoll.core.workload.seats import Seat
+from atoll.core.workload.state import Life, Loops, Missing, TrustedSite, WorkloadState
 
 
 def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: Fields) -> None:
     """Apply a record of any kind."""
     match kind:
         case "incarnation":
-            _begin_life(state, settings.M, fields)
+            _begin_life(state, fields, num_sites=settings.M)
         case "departed":
             _end_life(state, fields)
         case "phase":
@@ -55,14 +57,14 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
         case "listed":
             _list_sites(state, fields)
         case "finished":
-            _finish(state, fields)
+            seat_records.apply_finished(state, fields)
         case "retired":
             state.missing.pop(fields["learner"], None)
             state.seats.vacate(fields["learner"])
         case "gave_up":
             absence = Missing(float(fields["since_s"]), GAVE_UP, is_done=True, has_given_up=True)
             remember(state.missing, fields["learner"], absence)
-            state.seats.doubt_end_of(fields["learner"])
+            state.seats.forget_unconfirmed_end(fields["learner"])
         case "lease":
             state.leases.saved(int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields))
         case "read":
@@ -70,15 +72,29 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
         case "seat":
             state.seats.rows[int(fields["seat"])] = int(fields["row"])
         case "loop" if "seat" in fields:  # Atoll 0.6 had no seats for loops
-            _seat_loop(state, settings.P, fields)
+            seat_records.apply_loop(state, fields, num_fragments=settings.P)
         case "slices":
-            _add_slicings(state, fields)
+            seat_records.apply_slices(state, fields)
         case "non-iid":
             state.non_iid_why, state.length.extra = fields["why"], int(fields["extra"])
 
 
-def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
-    """Apply an `incarnation` record: a site has joined or rejoined."""
+def _begin_life(state: WorkloadState, fields: Fields, num_sites: int) -> None:
+    """Apply an `incarnation` record: a site has joined or rejoined.
+
+    Its fields are:
+
+        process         the ID of the site's process, which stays the same if it only reconnects
+        guest           a flag: the site is untrusted
+        plan            its job, and what the run does with it; absent if it has stated no job
+        training        its kind of training, such as a new model
+        role            what it does to the run's length (`length.py`)
+        data            the run's setting for whether sites have their own data or the same
+        furthest_row    if it reads a stream: the furthest position that any site has reached
+        lease_items     if the run can lease out its dataset: the samples in a block
+        replaces_data   a flag: that dataset replaces the one that the run has been leasing out
+        skipped_rows    the samples that an earlier run has read of it
+    """
     view, name = state.view, fields["learner"]
     old = view.roster.members.get(name)
     if old is not None and old.incarnation > int(fields["incarnation"]):
@@ -92,19 +108,24 @@ def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
     if is_guest:
         state.sites.pop(name, None)  # the name may have been a trusted site's
     else:
-        _note_trusted_site(state, M, name, is_new_site)
+        _note_trusted_site(state, num_sites, name, is_new_site)
     _end_absence(state, name, is_new_site)
     if is_guest:
         return
     # After the run's end, a site only gets the final model, unless its config lengthens the run.
-    if view.phase != ENDED or fields["role"] == EDITS:
-        _take_seat(state, name, is_new_process)
+    if view.phase != ENDED or _has_edited_length(fields):
+        seat_records.take_seat(state, name, is_new_process)
     elif is_new_site:
         state.sites[name].is_too_late = True
     if "furthest_row" in fields:  # the site reads a stream, which the seats divide
-        state.seats.take_stream(state.sites[name].seat, M, int(fields["furthest_row"]))
+        state.seats.take_stream(state.sites[name].seat, num_sites, int(fields["furthest_row"]))
     _update_length(state, name, fields)
     _begin_leasing(state, name, fields)
+
+
+def _has_edited_length(fields: Fields) -> bool:
+    """Whether a joining site changes the run's length, because the user has edited its config."""
+    return fields["role"] == EDITS
 
 
 def _replace_life(state: WorkloadState, name: str, old: MemberView | None, fields: Fields) -> None:
@@ -130,12 +151,14 @@ def _end_absence(state: WorkloadState, name: str, is_new_site: bool) -> None:
     state.missing.pop(replaced, None)
 
 
-def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) -> None:
+def _note_trusted_site(state: WorkloadState, num_sites: int, name: str, is_new: bool) -> None:
     """Create or update the `TrustedSite` of a site that has just joined."""
     life = state.lives[name]
-    if not state.sites:
-        state.first_training, state.outer_momentum = life.training, outer_momentum(M)
-    site = state.sites.get(name) or TrustedSite(signs=Signs(joined_at=state.view.spent))
+    if not state.sites:  # the first trusted site decides these
+        state.first_training, state.outer_momentum = life.training, outer_momentum(num_sites)
+    merged_work = state.view.spent
+    non_iid_signs = Signs(joined_at=merged_work)
+    site = state.sites.get(name) or TrustedSite(signs=non_iid_signs)
     plan = life.plan or NO_PLAN
     if life.plan is not None or state.view.phase != ENDED:  # otherwise it only gets the final model
         site.plan, site.step_size = life.plan, plan.assignment.step_size
@@ -146,59 +169,16 @@ def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) ->
             other.losses = RecentLosses()
 
 
-def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
-    """Give a joining site a seat."""
-    site, plan = state.sites[name], state.lives[name].plan or NO_PLAN
-    number = _choose_seat(state, name, plan)
-    seat = state.seats.taken.setdefault(number, Seat(plan=plan))
-    site.is_too_late = False
-    if is_new_process:  # its script has started again
-        state.seats.doubt_end_of(name)
-        site.has_finished = False
-        seat.is_whole = False  # a `loop` record will say if the new loop runs to its own end
-        if not plan.assignment.ends_itself:
-            seat.end = None
-    # A loop that resumes from its own checkpoint has fewer steps left, but its seat isn't shorter.
-    is_resumed = plan.job.ends_itself and plan.job.total_steps < seat.plan.job.total_steps
-    seat.plan = replace(seat.plan, dataset=plan.dataset) if is_resumed else plan
-    seat.site = name
-    site.seat = number
-
-
-def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:
-    """The number of a joining site's seat.
-
-    A site keeps its seat, unless another site has taken it meanwhile. Otherwise it inherits the
-    first abandoned seat that had the same dataset, or gets a new seat.
-    """
-    taken = state.seats.taken
-    for number, seat in taken.items():
-        if seat.site == name:
-            return number
-    here = [member.name for member in state.view.roster.everybody()]
-    expected = {*here, *state.missing, *state.listed}
-    in_use = {state.sites[other.name].seat for other in _other_trusted_sites(state, name)}
-    for number, seat in sorted(taken.items()):
-        is_abandoned = seat.site not in expected and number not in in_use and seat.end is None
-        if is_abandoned and seat.plan.dataset.id == plan.dataset.id:
-            return number
-    return next(number for number in count() if number not in taken)
-
-
-def _other_trusted_sites(state: WorkloadState, name: str) -> list[MemberView]:
-    return [member for member in state.view.trusted() if member.name != name]
-
-
 def _update_length(state: WorkloadState, name: str, fields: Fields) -> None:
     """Update the run's length from a trusted site's `incarnation` record."""
     plan, planned_before = state.lives[name].plan, state.length.planned
     state.length.apply_join(name, plan, fields["role"], fields["data"], state.view.now_s)
-    if plan is None or not plan.assignment.ends_itself:
+    if plan is None or not plan.assignment.ends_itself:  # the run stops this site's training
         return
     # The user has lengthened a plain loop, and started it again. It runs from its first step, so
     # forget what the seats have done.
-    is_longer = state.length.planned > planned_before and fields["role"] == EDITS
-    is_alone = not any(other.connected for other in _other_trusted_sites(state, name))
+    is_longer = state.length.planned > planned_before and _has_edited_length(fields)
+    is_alone = not any(other.connected for other in seat_records.other_trusted_sites(state, name))
     if is_longer and is_alone:
         state.loops = Loops()
         state.seats.taken = {state.sites[name].seat: Seat(name, plan)}
@@ -223,15 +203,24 @@ def _begin_leasing(state: WorkloadState, name: str, fields: Fields) -> None:
 
 
 def _end_life(state: WorkloadState, fields: Fields) -> None:
-    """Apply a `departed` record. Its `heir` is the site that replaces the departed site, if any."""
+    """Apply a `departed` record.
+
+    Its fields are:
+
+        code      how the life has ended; `LEFT` if the site has said that it leaves
+        heir      the site that replaces it, if any
+        missing   why the site is missing; empty if the run doesn't miss it
+        since_s   since when it has been missing
+        is_done   a flag: its loop has ended, so that only its data is missed
+    """
     member = state.view.roster.current(fields["learner"], int(fields["incarnation"]))
-    if member is None:
+    if member is None:  # that life is already over
         return
     heir = state.view.roster.members.get(fields.get("heir", ""))
     if heir is not None:
         state.life_of(heir).in_place_of = member.name
         if state.plan_of(member).dataset.id == state.plan_of(heir).dataset.id:
-            state.seats.vacate(member.name)
+            state.seats.vacate(member.name)  # the heir trains on the same data
     elif fields.get("missing"):
         missing = Missing(float(fields["since_s"]), fields["missing"], is_done="is_done" in fields)
         remember(state.missing, member.name, missing)
@@ -250,31 +239,21 @@ def _enter_phase(state: WorkloadState, fields: Fields) -> None:
         state.held_since_s = state.idle_since_s = NEVER
 
 
-def _finish(state: WorkloadState, fields: Fields) -> None:
-    """Apply a `finished` record: a site's loop has ended by itself."""
-    name, site = fields["learner"], state.sites[fields["learner"]]
-    end = LoopEnd(**json.loads(fields["end"]))
-    site.has_finished = end.is_final
-    state.seats.taken[site.seat].end = end
-    if not end.is_final:
-        return
-    for seat in state.seats.taken.values():
-        # A restarted loop was only left to run to its own end because no loop had shown where the
-        # run ends. Now it can be stopped when its seat's work is done.
-        if seat.began_at:
-            seat.is_whole = False
-    if "is_needed" not in fields:  # non-IID data stays missing
-        state.missing.pop(name, None)
-
-
 def _list_sites(state: WorkloadState, fields: Fields) -> None:
-    """Apply a `listed` record. Its `spare` sites have finished, and aren't started again."""
+    """Apply a `listed` record: `atoll up` has started the sites.
+
+    Its fields are:
+
+        sites          the names of all sites that the user wants, separated by spaces
+        spare          those of them that have finished, and aren't started again
+        has_own_data   a flag: their commands name different data
+    """
     names = fields["sites"].split()
     left_stopped = fields.get("spare", "").split()
     for name in state.listed:
         if name not in names:  # the user no longer wants this site
             state.seats.vacate(name)
-            if name not in state.view.processes:
+            if name not in state.view.processes:  # it has never joined
                 state.missing.pop(name, None)
     state.listed = names
     state.lists_own_data = "has_own_data" in fields
@@ -284,42 +263,3 @@ def _list_sites(state: WorkloadState, fields: Fields) -> None:
             state.sites[name].has_finished = name in left_stopped
         if name in state.given_up:
             state.missing[name] = Missing(state.view.now_s, "it is being started again")
-
-
-def _seat_loop(state: WorkloadState, P: int, fields: Fields) -> None:
-    """Apply a `loop` record: a plain loop has begun in a seat, or has moved to another seat."""
-    name, number = fields["learner"], int(fields["seat"])
-    site = state.sites[name]
-    if number != site.seat:  # it leaves its old seat, whose work it has trained
-        old = state.seats.taken[site.seat]
-        reached = int(fields["left_at"])
-        old.positions = {p: max(reached, old.positions.get(p, 0)) for p in range(P)}
-        old.site = ""
-        old.is_whole = False
-        site.seat = number
-        state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
-    seat = state.seats.taken[number]
-    seat.is_whole = "is_whole" in fields  # whether the loop runs to its own end
-    seat.began_at = float(fields["began_at"])
-    if seat.is_whole and seat.began_at > 0:
-        state.loops.have_begun_again = True
-    if "on_time_s" in fields:
-        state.loops.began_s = float(fields["on_time_s"])
-
-
-def _add_slicings(state: WorkloadState, fields: Fields) -> None:
-    """Apply a `slices` record. It replaces all slicings from its first position on."""
-    new = [
-        Slicing(first_sample, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
-        for first_sample, period, slices in json.loads(fields["divisions"])
-    ]
-    loops = state.loops
-    kept = [slicing for slicing in loops.divisions if slicing.first_sample < new[0].first_sample]
-    loops.divisions = [*kept, *new]
-    for number, seat in state.seats.taken.items():
-        if number not in new[0].slices:  # its loop will skip batches, so it has to be stopped
-            seat.is_whole = False
-    for slicing in new:
-        starts = [part.start for part in slicing.slices.values()]
-        if starts.count(0) > 1:  # two seats have the batch's first samples
-            loops.have_overlapped = True

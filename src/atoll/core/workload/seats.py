@@ -1,8 +1,8 @@
 """Seats: the numbered places in a run. Work is counted and data is divided by seat, not by name.
 
-Each trusted site has a seat, numbered from 0 in the order of arrival (`records.py` assigns them). A
+Each trusted site has a seat, numbered from 0 in the order of arrival (`seat_records.py`). A
 restarted site keeps its seat. A site that replaces another inherits its seat, with all the work
-that the seat has done.
+that the seat has done. *Records* are the decisions in the syncer's log.
 
 Seats also divide a stream, which has no indices and so can't be leased. With M sites, each seat
 takes every M-th sample (`learner/dataloader/streams.py`). With M = 2:
@@ -57,7 +57,9 @@ class Seat:
     site: str = ""
     """The site that has the seat, or had it last. Empty once the seat has been vacated."""
     plan: Plan = field(default_factory=Plan)
-    """That site's plan. If its loop resumed from a checkpoint, this keeps the full length."""
+    """That site's job, and what the run does with it. If its loop resumed from a checkpoint, this
+    keeps the full length.
+    """
     work: float = 0.0
     """How much of the seat's training is in the model, in the unit of the run's length."""
     positions: dict[int, int] = field(default_factory=dict)
@@ -65,14 +67,18 @@ class Seat:
     reach.
     """
     began_at: float = 0.0
-    """How far the seat had come when its latest loop began, in the unit of `work`."""
+    """The work (not a time) that the seat had done when its latest loop began. It is above 0 if
+    that loop is a restart.
+    """
     is_whole: bool = False
     """Whether its loop runs to its own end, instead of being stopped by the run (`loops.py`)."""
     end: LoopEnd | None = None
+    """How its loop has ended by itself; None if it hasn't."""
 
     def position(self, P: int) -> int:
         """Where a restarted sliced loop continues: the median position over the P fragments."""
-        return sorted(self.positions.get(fragment, 0) for fragment in range(P))[(P - 1) // 2]
+        positions = sorted(self.positions.get(fragment, 0) for fragment in range(P))
+        return positions[(P - 1) // 2]
 
 
 @dataclass(slots=True)
@@ -92,18 +98,21 @@ class Seats:
 
     def vacate(self, name: str) -> None:
         """Free the seat of a site that is no longer expected."""
-        self.doubt_end_of(name)
+        self.forget_unconfirmed_end(name)
         if seat := self.of(name):
             seat.site = ""
 
-    def doubt_end_of(self, name: str) -> None:
+    def forget_unconfirmed_end(self, name: str) -> None:
         """Forget an unconfirmed early end of this site's loop: an error may have caused it."""
         seat = self.of(name)
         if seat is not None and seat.end is not None and not seat.end.is_final:
             seat.end = None
 
     def take_stream(self, seat: int, M: int, furthest_position: int) -> None:
-        """Add stream seats up to number `seat`. They begin beyond what any site has read."""
+        """Add stream seats up to number `seat`. They begin beyond what any site has read.
+
+        A stream starts with seats 0 to M - 1, so the next seat's number is M plus those added.
+        """
         while M + len(self.added_at) <= seat and len(self.added_at) < MOST_ADDED:
             self.rows[M + len(self.added_at)] = furthest_position
             self.added_at.append(furthest_position)

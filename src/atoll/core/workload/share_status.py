@@ -24,11 +24,13 @@ from atoll.core.workload.shares import (
     sites_with_shares,
     speeds_by_data,
 )
-from atoll.core.workload.state import WorkloadState
+from atoll.core.workload.state import TrustedSite, WorkloadState
 
-BAD_FIT_TIMES, BAD_FIT_GAP = 2.0, 0.4
-"""The status warns if a site's loss exceeds the lowest loss by both this factor and this gap."""
-WORTH_TELLING = 1.5
+BAD_FIT_FACTOR = 2.0
+"""The status warns if a site's loss is at least this many times the lowest site's loss."""
+BAD_FIT_GAP = 0.4
+"""For that warning, the two losses must also differ by this much."""
+NOTABLE_SLOWDOWN = 1.5
 """The status names the slowest dataset if shares make the run this many times as long."""
 
 
@@ -40,7 +42,8 @@ def share_counted(state: WorkloadState) -> float:
 
 def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
     """A sentence that says whether work is weighted by shares or by tokens, and why."""
-    if are_in_force(state, run):
+    is_non_iid = are_in_force(state, run)
+    if is_non_iid:
         why = "as set in the run file"
         if run.distribution == "auto":
             why = f'{state.non_iid_why} ([run] data = "iid" overrules this)'
@@ -53,7 +56,8 @@ def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
     sites = expected_sites(state)
     datasets = {data_key(name, site, run) for name, site in sites.items()}
     if run.distribution == "iid":
-        why = "the run hands it out" if run.shared_items else "as set in the run file"
+        names_shared_dataset = run.shared_items != 0
+        why = "the run hands it out" if names_shared_dataset else "as set in the run file"
     elif len(sites) > 1 and len(datasets) == 1:
         why = "its fingerprints are the same"
     else:
@@ -79,7 +83,8 @@ def left_s(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
     times_s = _step_times_s(state, settings, run)
     if not times_s or run.unit != "steps":
         return None
-    steps_left = max(0, state.length.total(run) - state.progress) / state.length.size_of(0)
+    work_per_step = state.length.size_of(0)  # 0 stands for the run's largest step
+    steps_left = max(0, state.length.total(run) - state.progress) / work_per_step
     return steps_left * max(times_s.values())
 
 
@@ -93,7 +98,7 @@ def describe_slowest_data(
     slowest = max(times_s, key=times_s.__getitem__)
     # Without shares, every step would count, and the run would go at the sum of the speeds.
     slowdown = times_s[slowest] * math.fsum(speeds_by_data(state, run).values())
-    if slowdown < WORTH_TELLING:
+    if slowdown < NOTABLE_SLOWDOWN:
         return ""
     who = enumerated([name for name, data in data_keys(state, run).items() if data == slowest])
     share = shares_of(state, settings, run)[slowest]
@@ -105,14 +110,15 @@ def bad_fit_warning(state: WorkloadState, run: RunSettings) -> str:
     sites = {
         name: site
         for name, site in expected_sites(state).items()
-        if len(site.losses.losses) == RECENT
+        if len(site.losses.losses) == RECENT  # it has reported enough losses to be judged
     }
-    if run.distribution == "iid" or len({data_key(name, sites[name], run) for name in sites}) < 2:
+    datasets = {data_key(name, site, run) for name, site in sites.items()}
+    if run.distribution == "iid" or len(datasets) < 2:
         return ""
     losses = {name: mean_of(site.losses.losses) for name, site in sites.items()}
     best, worst = min(losses, key=losses.__getitem__), max(losses, key=losses.__getitem__)
     low, high = losses[best], losses[worst]
-    if high < max(BAD_FIT_TIMES * low, low + BAD_FIT_GAP):
+    if high < max(BAD_FIT_FACTOR * low, low + BAD_FIT_GAP):
         return ""
     fix = "train for longer" if are_in_force(state, run) else 'set [run] data = "non-iid"'
     return (
@@ -141,18 +147,23 @@ def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> 
     if run.shared_items:
         return {}
     shares = shares_of(state, settings, run)
-    found = {}
+    by_site = {}
     for name, site in sorted(state.sites.items()):
         data, plan = data_key(name, site, run), site.plan or Plan()
-        # The size of this site's steps, relative to a step of the config.
-        size = state.length.size_of(site.step_size) / state.length.config_step_size
-        if site.counted and run.unit == "steps":  # its steps may have had slices of their batches
-            size = site.work / site.counted / state.length.config_step_size
-        found[name] = Seen(
+        size = _config_steps_per_step(state, run, site)
+        by_site[name] = Seen(
             data=data,
             steps=site.steps * size,
             counted=site.counted * size,
+            # `assignment.steps` is how many steps the site would need for all epochs on its own.
             passes=site.counted * plan.job.epochs / max(1, plan.assignment.steps),
             share=shares.get(data, 0.0),
         )
-    return found
+    return by_site
+
+
+def _config_steps_per_step(state: WorkloadState, run: RunSettings, site: TrustedSite) -> float:
+    """The size of a site's steps: 0.25 if they have 8 samples, and the config's steps have 32."""
+    if site.counted and run.unit == "steps":  # take the mean, since it may have had batch slices
+        return site.work / site.counted / state.length.config_step_size
+    return state.length.size_of(site.step_size) / state.length.config_step_size

@@ -37,7 +37,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from atoll.core.effects import MergeTerm
-from atoll.core.method.interface import FragmentView, Weighed
+from atoll.core.method.interface import FragmentView, MemberView, Weighed
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import BUSY, LIVE
 from atoll.core.workload.state import UNNAMED, TrustedSite, WorkloadState
@@ -87,14 +87,22 @@ def sites_with_shares(state: WorkloadState, run: RunSettings) -> dict[str, Trust
     sites = {
         member.name: state.sites[member.name]
         for member in state.view.roster.live()
-        if member.name in state.sites
-        and member.name not in state.view.interval.too_slow
-        and state.view.now_s < member.merged_s + run.max_away_s
+        if member.name in state.sites and _is_work_arriving(state, run, member)
     }
     counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
     datasets = {site.plan.dataset.id for site in sites.values() if site.plan}
-    has_own_data = state.length.adds_up and len(datasets) > 1
+    length_has_several_datasets = state.length.adds_up
+    has_own_data = length_has_several_datasets and len(datasets) > 1
     return sites if may_be_non_iid(state, run) and counts_epochs and has_own_data else {}
+
+
+def _is_work_arriving(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
+    """Whether a site's link keeps up with the rounds, and its work was merged recently.
+
+    A site that has only just become live counts as merged then.
+    """
+    is_link_too_slow = member.name in state.view.interval.too_slow
+    return not is_link_too_slow and state.view.now_s < member.merged_s + run.max_away_s
 
 
 def data_keys(state: WorkloadState, run: RunSettings) -> dict[str, str]:
@@ -127,8 +135,8 @@ def shares_among(
     if run.distribution == "non-iid" and state.num_to_come(settings.M):
         # Keep a share for the sites to come, so that merging waits for their data.
         sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
-    whole = math.fsum(sizes.values())
-    return {data: size / whole for data, size in sizes.items()}
+    total_size = math.fsum(sizes.values())
+    return {data: size / total_size for data, size in sizes.items()}
 
 
 # ---------------------------------------------------------------- 3. which steps count
@@ -162,7 +170,7 @@ def weigh(
         offered[key] += steps * term.scale * largest / shares[key]
     limited = _limit_leads(state, settings, run, fragment, offered)
 
-    per_step = step_weight(state, settings, run)
+    weight_per_step = step_weight(state, settings, run)
     boosts = _loss_boosts(state, run, shares)
     # These terms keep their total weight, so the guests' part of the merge is unchanged.
     weight = math.fsum(term.weight for term in with_share) / len(with_share)
@@ -171,12 +179,13 @@ def weigh(
         key = keys.get(term.learner)
         if key is None:  # a guest, or a site without a share for now
             return term
-        counts = limited.counted[key] / offered[key]  # the fraction of this term that counts
+        fraction_counted = limited.counted[key] / offered[key]
+        step_size = _relative_step_size(state, term.learner)
         # The fraction of this pseudo-gradient that should be in the merge.
-        wanted = counts * per_step * boosts[key] * _relative_step_size(state, term.learner)
+        wanted = fraction_counted * weight_per_step * boosts[key] * step_size
         # The merge takes the mean of these terms, so multiply by their number to get `wanted`.
         scale = term.scale * min(1.0, wanted) * len(with_share)
-        return replace(term, weight=weight, scale=scale, counts=counts)
+        return replace(term, weight=weight, scale=scale, counts=fraction_counted)
 
     return Weighed(tuple(map(scaled, terms)), tuple(limited.leads.items()))
 
@@ -203,8 +212,8 @@ def _limit_leads(
     is offered as three. With leads of 24 and 0, rounds of 24 steps, and offers of 24 and 4, the
     slowest dataset reaches 4. The limit is then 28, so 4 steps count for each.
     """
-    before = {key: fragment.leads.get(key, 0.0) for key in offered}
-    reachable = {key: before[key] + offered[key] for key in offered}
+    old_leads = {key: fragment.leads.get(key, 0.0) for key in offered}
+    reachable = {key: old_leads[key] + offered[key] for key in offered}
     keys = data_keys(state, run)
     # Resting sites have trained all that their data needs, so nobody waits for them.
     finished = {keys.get(name) for name in state.resting}
@@ -213,8 +222,8 @@ def _limit_leads(
     round_steps = settings.interval_steps(fragment.version, fragment.needed_steps)
     # While some data is absent, no lead may grow: one unopposed round can undo a site's classes.
     limit = slowest + (0 if absent_sites(state, settings, run) else round_steps)
-    counted = {key: min(offered[key], max(0.0, limit - before[key])) for key in offered}
-    leads = {key: max(0.0, before[key] + counted[key] - slowest) for key in offered}
+    counted = {key: min(offered[key], max(0.0, limit - old_leads[key])) for key in offered}
+    leads = {key: max(0.0, old_leads[key] + counted[key] - slowest) for key in offered}
     return _Limited(counted, leads)
 
 
@@ -230,8 +239,9 @@ def absent_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
 
 
 def _relative_step_size(state: WorkloadState, name: str) -> float:
-    """The samples in a site's step, divided by those in the largest founding site's step."""
-    return state.length.size_of(state.sites[name].step_size) / state.length.size_of(0)
+    """The samples in a site's step, relative to the largest step of the run's first sites."""
+    largest_step_size = state.length.size_of(0)  # 0 stands for that step
+    return state.length.size_of(state.sites[name].step_size) / largest_step_size
 
 
 # ---------------------------------------------------------------- 4. what a counted step weighs
@@ -264,26 +274,31 @@ def step_weight(state: WorkloadState, settings: ProtocolSettings, run: RunSettin
 
     The weight is larger if some sites are slow, so that the model moves as far as the sites do on
     average. But no dataset gets more than the mean of its sites' work, because that would amplify
-    their noise.
+    their noise. With two datasets of equal shares, and one site for each:
+
+        steps per second   counted per second   taken per counted   weight
+        1 and 1            2                    1                   1/2
+        3 and 1            2                    2                   1
+        6 and 1            2                    3.5                 1, the limit
     """
     shares = shares_of(state, settings, run)
-    data = data_keys(state, run)
+    keys = data_keys(state, run)
     speeds = speeds_by_data(state, run)
     # The steps per second that count in the whole run, which the slowest dataset limits.
     counted_speed = min(speeds.get(key, 0.0) / share for key, share in shares.items())
     # How many steps the sites take for each that counts: 1 if no dataset is ahead.
     taken_per_counted = math.fsum(speeds.values()) / counted_speed if counted_speed else 1.0
-    most_sites_with_same_data = max(Counter(data.values()).values())
+    most_sites_with_same_data = max(Counter(keys.values()).values())
     return min(max(shares.values()) * taken_per_counted, 1 / most_sites_with_same_data)
 
 
 def speeds_by_data(state: WorkloadState, run: RunSettings) -> dict[str, float]:
     """The steps per second on each dataset that has a share and a live site, by `data_key`."""
-    data = data_keys(state, run)
+    keys = data_keys(state, run)
     speeds: dict[str, float] = {}
     for member in state.view.roster.live():
-        if member.name in data and member.step_s:
-            key = data[member.name]
+        if member.name in keys and member.step_s:
+            key = keys[member.name]
             speed = _relative_step_size(state, member.name) / member.step_s
             speeds[key] = speeds.get(key, 0.0) + speed
     return speeds

@@ -51,19 +51,19 @@ class Slicer:
     def __init__(self, job: Job, run_progress: Callable[[], RunProgress]) -> None:
         self._job, self._run_progress = job, run_progress
         self.num_whole_steps = 0
-        """How many of the first steps get whole batches."""
+        """How many of the first steps get whole batches. The loader's owner sets this."""
         self.num_prefetched = 0
-        """How many batches the loader draws ahead of the loop."""
+        """How many batches the loader draws ahead of the loop. The loader's owner sets this too."""
         self._batch_size = max(1, job.global_batch_size)
         self._seat: int | None = None
         """The seat whose slices are being drawn; None before the first slice."""
-        self._next = 0
+        self._next_batch = 0
         """The next batch of the shared order, counted over all epochs."""
         self._shift = 0
-        """How far `_next` is ahead of the loop's own count of batches."""
+        """How far `_next_batch` is ahead of the loop's own count of batches."""
         self._stretch = Stretch(0, self._batch_size, WHOLE)
         """The stretch that the next batch belongs to."""
-        self._epochs = count()
+        self._epoch_numbers = count()
         self._drawn = deque[_Drawn]()
         """The slice that the loop is training on, followed by the prefetched slices."""
         self._num_steps = 0
@@ -74,7 +74,7 @@ class Slicer:
 
     def epoch(self, loader: LoaderState, first: int) -> Iterator[Any]:
         """This site's slices for the rest of an epoch, of which `first` batches have been drawn."""
-        epoch = next(self._epochs)
+        epoch = next(self._epoch_numbers)
         own_order: Iterator[Any] | None = None
         for number in count(first):
             if self._run_progress().stretches:
@@ -91,16 +91,26 @@ class Slicer:
         """Update `progress` after the loop has taken a step."""
         self._num_steps += 1
         run, before = self._run_progress(), self.progress or Sliced()
-        if not (run.stretches or self.progress):
+        if not (run.stretches or self.progress):  # the loop has never had slices
             return
         # Before the first slice is drawn, the loop trains on batches from before it joined.
         trained = self._drawn[0] if self._drawn else _Drawn(run.seat, run.position, run.part.size)
-        drawn = self._next * self._batch_size
+        drawn = self._next_batch * self._batch_size
         whole_steps = before.whole_steps + trained.size
         self.progress = Sliced(trained.seat, trained.position, drawn, whole_steps)
 
     def _next_slice(self, loader: LoaderState, epoch: int, number: int) -> list[Any]:
-        """A list with the loop's batch `number` of `epoch`; an empty list at the epoch's end."""
+        """A list with the loop's batch `number` of `epoch`; an empty list at the epoch's end.
+
+        Which batch of the shared order that is, and when the epoch ends, depends on the loop:
+
+            loop                 batch of the order             the loop's epoch ends
+            not shifted          `number` of `epoch`            with the order's epoch
+            shifted              `_next_batch`, in any epoch    after `epoch_length` batches
+            shifted, no length   `number + _shift` of `epoch`   with the order's epoch
+
+        If the seat has no samples in that batch, the loop skips it and becomes more shifted.
+        """
         run = self._run_progress()
         epoch_length = loader.num_batches  # 0 if the sampler has no length
         if run.seat != self._seat:
@@ -110,18 +120,17 @@ class Slicer:
             self._skip_to_slice(run.stretches)
             may_cross_epochs = bool(self._shift and epoch_length)
             if may_cross_epochs:
-                epoch, index = divmod(self._next, epoch_length)
+                epoch, index = divmod(self._next_batch, epoch_length)
             else:
                 index = number + self._shift
             batches = list(loader.common.between(epoch, index, index + 1))
             if batches:
-                self._next += 1
+                self._next_batch += 1
                 if (own := self._cut(batches[0], index)) is not None:
                     return [own]
             elif may_cross_epochs and index > 0:
-                self._next += (
-                    1  # the sampler has fewer batches than it said: go on to its next epoch
-                )
+                # The sampler has fewer batches than it said. Move on towards its next epoch.
+                self._next_batch += 1
             else:  # the epoch has ended
                 if not epoch_length:  # without a length, a shift only works within one epoch
                     self._shift = 0
@@ -134,13 +143,13 @@ class Slicer:
         `number`.
         """
         is_first_seat = self._seat is None
-        own_count = number if is_first_seat else self._next - self._shift
+        own_count = number if is_first_seat else self._next_batch - self._shift
         if is_first_seat and not run.position:  # the loop begins with the run
-            self._next = number
+            self._next_batch = number
         else:
-            self._next = run.position // self._batch_size
+            self._next_batch = run.position // self._batch_size
         self._seat = run.seat
-        self._shift = self._next - own_count
+        self._shift = self._next_batch - own_count
 
     def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
         """Skip to the next batch of which the seat has a slice.
@@ -149,11 +158,11 @@ class Slicer:
         """
         ends = [*(stretch.first_sample for stretch in stretches[1:]), math.inf]
         for stretch, end in zip(stretches, ends, strict=True):
-            first = max(self._next, ceil_div(stretch.first_sample, self._batch_size))
+            first = max(self._next_batch, ceil_div(stretch.first_sample, self._batch_size))
             has_slice = stretch.part.size > 0
             if has_slice and first * self._batch_size < end:
-                self._shift += first - self._next
-                self._next, self._stretch = first, stretch
+                self._shift += first - self._next_batch
+                self._next_batch, self._stretch = first, stretch
                 return
 
     def _cut(self, batch: Any, index: int) -> Any:
@@ -163,7 +172,7 @@ class Slicer:
         part, min_samples = self._stretch.part, self._job.least_rows
         if not isinstance(batch, list):  # only a list of indices can be cut
             own, size = batch, part.size
-        elif self._stretch.period == self._batch_size:
+        elif self._stretch.period == self._batch_size:  # the usual case: one slice in each batch
             own, size = part.of(batch, min_samples), part.size
         else:
             own = self._repeated_slice(batch, index)
@@ -173,7 +182,7 @@ class Slicer:
                 own = batch[:min_samples]
             size = len(own) / len(batch)
         assert self._seat is not None
-        self._drawn.append(_Drawn(self._seat, self._next * self._batch_size, size))
+        self._drawn.append(_Drawn(self._seat, self._next_batch * self._batch_size, size))
         if len(self._drawn) > 1 + self.num_prefetched:
             self._drawn.popleft()
         if self._num_steps < self.num_whole_steps:
@@ -189,7 +198,8 @@ class Slicer:
         period = self._stretch.period
         offsets = self._stretch.part.of(range(period), 0)
         first = index * self._batch_size
-        stride = max(1, self._job.replicas)  # a site's processes take turns with the samples
+        # A site's processes take turns with the samples, so sample n is at `first + n * stride`.
+        stride = max(1, self._job.replicas)
         return [
             sample for n, sample in enumerate(batch) if (first + n * stride) % period in offsets
         ]

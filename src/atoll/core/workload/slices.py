@@ -15,7 +15,9 @@ samples, and one slicing per line:
     130          22       10       a site has taken seat 1. It first trains batches 70 to 89
 
 A new slicing begins beyond every batch that any site has drawn, so no sample is dealt twice.
-`loop_seats.py` calls `divide` about once a second, and `slicer.py` cuts the batches at each site.
+`loop_seats.py` calls `divide` about once a second, `slice_sizes.py` computes how large the slices
+are, and `slicer.py` cuts the batches at each site.
+
 The run's slicings are in `state.loops.divisions`, and a site's present slice is its `Life.part`.
 """
 
@@ -26,7 +28,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from atoll.core.arithmetic import ceil_div, total
+from atoll.core.arithmetic import ceil_div
 from atoll.core.batch_slices import NO_SLICE, WHOLE, BatchSlice, Stretch
 from atoll.core.events import NEVER
 from atoll.core.method.interface import MemberView, Recorder
@@ -34,6 +36,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import AWAY
+from atoll.core.workload.slice_sizes import slices_by_seat, slowest_time
 from atoll.core.workload.state import Slicing, WorkloadState
 
 FEWEST_STEPS = 3
@@ -65,7 +68,7 @@ def position_of(state: WorkloadState, number: int) -> int:
 
 def stretches_of(state: WorkloadState, number: int) -> list[Stretch]:
     """The slices of seat `number` from its position on: one `Stretch` for each slicing."""
-    ahead = state.loops.divisions[_index_at(state, position_of(state, number)) :]
+    ahead = _slicings_ahead(state, number)
     return [
         Stretch(each.first_sample, each.period, each.slices.get(number, NO_SLICE)) for each in ahead
     ]
@@ -73,19 +76,21 @@ def stretches_of(state: WorkloadState, number: int) -> list[Stretch]:
 
 def next_slicing(state: WorkloadState, number: int) -> Slicing | None:
     """The slicing that has the next slice of seat `number`; None if the seat has no more."""
-    ahead = state.loops.divisions[_index_at(state, position_of(state, number)) :]
+    ahead = _slicings_ahead(state, number)
     return next((slicing for slicing in ahead if number in slicing.slices), None)
 
 
-def _index_at(state: WorkloadState, position: int) -> int:
-    """The index of the slicing that applies at `position`."""
-    return max(0, bisect_right(state.loops.divisions, position, key=lambda d: d.first_sample) - 1)
+def _slicings_ahead(state: WorkloadState, number: int) -> list[Slicing]:
+    """The slicing that applies at the position of seat `number`, and all later ones."""
+    slicings, position = state.loops.divisions, position_of(state, number)
+    num_begun = bisect_right(slicings, position, key=lambda slicing: slicing.first_sample)
+    return slicings[max(0, num_begun - 1) :]
 
 
 def work_left(state: WorkloadState, number: int, end: float) -> float:
     """The samples in the remaining slices of seat `number`, up to position `end`."""
     position, stretches = position_of(state, number), stretches_of(state, number)
-    stops = [*(stretch.first_sample for stretch in stretches[1:]), NEVER]
+    stops = [*(stretch.first_sample for stretch in stretches[1:]), math.inf]
     return math.fsum(
         max(0, min(stop, end) - max(stretch.first_sample, position)) * stretch.part.size
         for stretch, stop in zip(stretches, stops, strict=False)
@@ -94,7 +99,11 @@ def work_left(state: WorkloadState, number: int, end: float) -> float:
 
 
 def has_gap(state: WorkloadState, number: int, plan: Plan, end: float) -> bool:
-    """Whether a loop in this seat would skip batches before position `end`."""
+    """Whether a loop in this seat would skip batches before position `end`.
+
+    That happens where the seat has no slice. It may also happen where the loop's batches are
+    smaller than the period with which the slices repeat, so that some miss its slice.
+    """
     return any(
         number not in slicing.slices or slicing.period > plan.job.global_batch_size
         for slicing in state.loops.divisions
@@ -131,17 +140,17 @@ def divide(
     `members` are the running loops, `reserved` are the seats kept for sites to come, and
     `end` is the position at which the loops end.
     """
-    if any(member.state == AWAY and member.report.number > 0 for member in members):
-        return  # that site has reported before. It may be training on, and nobody knows how far
+    if any(map(_may_be_training_unseen, members)):
+        return  # nobody knows how far its loader has drawn
     by_seat = {state.sites[member.name].seat: member for member in members}
     seats = sorted([*by_seat, *reserved])
     plans = [state.plan_of(member) for member in members]
 
     # Seats count as equally fast until every one has been timed.
-    costs_s = {number: _cost_s(state, member) for number, member in by_seat.items()}
-    are_all_timed = not reserved and all(costs_s.values())
+    sample_times_s = {number: _sample_time_s(state, member) for number, member in by_seat.items()}
+    are_all_timed = not reserved and all(sample_times_s.values())
     if not are_all_timed:
-        costs_s = dict.fromkeys(seats, 1.0)
+        sample_times_s = dict.fromkeys(seats, 1.0)
 
     # A slicing has to begin where a batch begins at every site, whatever its batch size.
     batch_sizes = [plan.job.global_batch_size for plan in plans]
@@ -150,8 +159,10 @@ def divide(
 
     old_seats = sorted(state.loops.divisions[-1].slices) if state.loops.divisions else []
     if old_seats != seats:
-        slices = _slices_of(seats, costs_s, plans)
-    elif are_all_timed and (faster := _faster_slices(state, by_seat, costs_s, first_sample, end)):
+        slices = slices_by_seat(seats, sample_times_s, plans)
+    elif are_all_timed and (
+        faster := _faster_slices(state, by_seat, sample_times_s, first_sample, end)
+    ):
         slices = faster
     else:
         return
@@ -162,11 +173,17 @@ def divide(
     returning = [number for number in by_seat if number not in old_seats]
     backlog = max((work_left(state, number, first_sample) for number in returning), default=0.0)
     if backlog and any(number in by_seat for number in staying):
+        # Each staying seat trains about as many samples as the backlog has, in whole batches.
         caught_up_at = first_sample + math.ceil(backlog * len(staying) / alignment) * alignment
-        meanwhile = Slicing(first_sample, period, _slices_of(staying, costs_s, plans))
+        meanwhile = Slicing(first_sample, period, slices_by_seat(staying, sample_times_s, plans))
         _record(state, [meanwhile, Slicing(caught_up_at, period, slices)], out)
     else:
         _record(state, [Slicing(first_sample, period, slices)], out)
+
+
+def _may_be_training_unseen(member: MemberView) -> bool:
+    """Whether a site is out of contact, after it has reported at least once."""
+    return member.state == AWAY and member.report.number > 0
 
 
 def _record(state: WorkloadState, slicings: Sequence[Slicing], out: Recorder) -> None:
@@ -180,7 +197,7 @@ def _record(state: WorkloadState, slicings: Sequence[Slicing], out: Recorder) ->
 def _faster_slices(
     state: WorkloadState,
     by_seat: dict[int, MemberView],
-    costs_s: dict[int, float],
+    sample_times_s: dict[int, float],
     first_sample: int,
     end: float,
 ) -> dict[int, BatchSlice] | None:
@@ -200,16 +217,18 @@ def _faster_slices(
     # may have distorted them, and the larger the gain has to be.
     num_timed = min(member.step - state.life_of(member).timed_step for member in members)
     min_gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_timed / 2)  # two sites would halve the pause
-    by_speed = _slices_of(seats, costs_s, plans)
-    if _longest_s(old, costs_s) < min_gain * _longest_s(by_speed, costs_s):
+    by_speed = slices_by_seat(seats, sample_times_s, plans)
+    if slowest_time(old, sample_times_s) < min_gain * slowest_time(by_speed, sample_times_s):
         return None
 
     # Second, the gain must remain with each seat's backlog: its samples before `first_sample`, as
     # a fraction of all samples after it.
     remaining = end - first_sample
     backlogs = {seat: work_left(state, seat, first_sample) / remaining for seat in seats}
-    new = _slices_of(seats, costs_s, plans, backlogs)
-    if _longest_s(old, costs_s, backlogs) < CLEAR_GAIN * _longest_s(new, costs_s, backlogs):
+    new = slices_by_seat(seats, sample_times_s, plans, backlogs)
+    if slowest_time(old, sample_times_s, backlogs) < CLEAR_GAIN * slowest_time(
+        new, sample_times_s, backlogs
+    ):
         return None
     return new
 
@@ -228,73 +247,18 @@ def _first_undrawn(
             continue
         # Its loader has prefetched, and goes on drawing until the next heartbeat has been applied.
         drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
-        steps_per_beat = settings.beat_s / member.step_s if member.step_s else 0
+        steps_per_heartbeat = settings.beat_s / member.step_s if member.step_s else 0
         step_samples = state.length.worth_of(state.plan_of(member))
-        positions.append(drawn + math.ceil(DELAY_STEPS + steps_per_beat) * step_samples)
+        positions.append(drawn + math.ceil(DELAY_STEPS + steps_per_heartbeat) * step_samples)
     return max(positions)
 
 
-def _cost_s(state: WorkloadState, member: MemberView) -> float:
+def _sample_time_s(state: WorkloadState, member: MemberView) -> float:
     """How long a sample takes at this site, up to a factor; 0 if its steps aren't timed yet."""
     life = state.life_of(member)
     num_steps = member.step - life.timed_step
-    if num_steps < FEWEST_STEPS or member.stepped_s <= life.timed_s or member.has_stopped:
+    has_time_passed = member.stepped_s > life.timed_s  # `stepped_s` is the time of its last step
+    if num_steps < FEWEST_STEPS or not has_time_passed or member.has_stopped:
         return 0.0
     step_size = state.plan_of(member).assignment.step_size
     return (member.stepped_s - life.timed_s) / num_steps / (step_size * life.part.size)
-
-
-def _longest_s(
-    slices: dict[int, BatchSlice],
-    costs_s: dict[int, float],
-    backlogs: dict[int, float] | None = None,
-) -> float:
-    """The time that the slowest seat needs for its slice and its backlog, up to a common factor."""
-    backlogs = backlogs or {}
-    return max((part.size + backlogs.get(seat, 0)) * costs_s[seat] for seat, part in slices.items())
-
-
-def _slices_of(
-    seats: Sequence[int],
-    costs_s: dict[int, float],
-    plans: Sequence[Plan],
-    backlogs: dict[int, float] | None = None,
-) -> dict[int, BatchSlice]:
-    """`slices_for`, with the costs, the backlogs and the result keyed by seat."""
-    in_order = [backlogs[seat] for seat in seats] if backlogs else None
-    slices = slices_for([costs_s[seat] for seat in seats], plans, in_order)
-    return dict(zip(seats, slices, strict=True))
-
-
-def slices_for(
-    costs_s: Sequence[float], plans: Sequence[Plan], backlogs: Sequence[float] | None = None
-) -> list[BatchSlice]:
-    """Divide a batch among sites that need `costs_s` per sample, so that they finish together.
-
-    The batch is dealt in pairs of samples, each to the site that would be done first. With costs of
-    1 and 2, a batch of 32 gives slices of 22 and 10. `backlogs` is the work that each site has to
-    do first, as a fraction of the remaining batches.
-
-    If the batch is too small for all sites, their slices overlap.
-    """
-    num_pairs = min(plan.job.data.batch_size for plan in plans) // 2
-    # Each site needs a minimum of samples, as for BatchNorm.
-    fewest = min(num_pairs, math.ceil(max(plan.job.least_rows for plan in plans) / 2))
-    sites = range(len(costs_s))
-    backlog_pairs = [num_pairs * backlogs[site] if backlogs else 0.0 for site in sites]
-    # Pairs that are certain to go to a site are dealt at once, because batches may be large.
-    num_free = max(0, num_pairs - fewest * len(costs_s))
-    speed = math.fsum(1 / cost_s for cost_s in costs_s)
-    pairs = [
-        max(fewest, int(num_free / costs_s[site] / speed - backlog_pairs[site])) for site in sites
-    ]
-    for _ in range(num_pairs - total(pairs)):
-        first = min(sites, key=lambda site: (backlog_pairs[site] + pairs[site] + 1) * costs_s[site])
-        pairs[first] += 1
-    slices, start = [], 0
-    for count in pairs:
-        if start + count > num_pairs:  # the batch is used up, so overlap with the first slices
-            start = 0
-        slices.append(BatchSlice(start / num_pairs, (start + count) / num_pairs))
-        start += count
-    return slices

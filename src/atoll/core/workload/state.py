@@ -7,6 +7,9 @@
     TrustedSite   one site name, over all its lives
     Seat          a numbered place in the run, which a replacement site inherits (`seats.py`)
 
+*Work* and the run's *length* are in the same unit: usually samples, or else tokens. M is the number
+of sites that the run expects at its start.
+
 A *plain loop* is a script that runs to its own end (`loops.py`). Snapshots store these dataclasses
 by field name, so some fields keep an older word, such as "rows" for samples. A time of `NEVER`
 (infinity) means that the event hasn't happened.
@@ -40,6 +43,7 @@ class Reached(NamedTuple):
     whole_steps: float
     """Its steps so far, weighted by their slices. Four steps on half of each batch make 2."""
     seat: int
+    """The number of the seat whose slice it trained on."""
     position: int
     """The end of its last batch, in samples of the order that all sites share."""
 
@@ -49,6 +53,7 @@ class Life:
     """What the workload knows about a site's current life. Every member of the run has a `Life`."""
 
     plan: Plan | None = None
+    """The site's job, and what the run does with it; None if it has stated no job."""
     training: str = ""
     """The kind of training that the site reported: a code from `core/scaling.py`."""
     in_place_of: str = ""
@@ -76,6 +81,7 @@ class TrustedSite:
     """A trusted site, over all its lives."""
 
     plan: Plan | None = None
+    """The plan of its latest life."""
     rows: int = 0
     """The samples in its dataset, according to its latest plan."""
     step_size: int = 0
@@ -93,19 +99,21 @@ class TrustedSite:
     signs: Signs = field(default_factory=Signs)
     """The evidence that its data is non-IID (`iid.py`)."""
     losses: RecentLosses = field(default_factory=RecentLosses)
+    """Its latest training losses. They are cleared whenever a new trusted site joins."""
     process_rows: int = 0
+    """The samples that its latest process has trained on."""
     process_tokens: int = 0
-    """The samples (`process_rows`) and tokens that its latest process has trained on."""
+    """The tokens that its latest process has trained on."""
     earlier_rows: int = 0
+    """The samples of all its earlier processes."""
     earlier_tokens: int = 0
-    """The samples (`earlier_rows`) and tokens of all its earlier processes."""
+    """The tokens of all its earlier processes."""
     work: float = 0.0
     """How much of the run's length it has done. This is only shown to users."""
     timed_work: float = 0.0
-    """The work of its steps whose time is known. With `timed_s`, it gives the speed shown to
-    users.
-    """
+    """The work of its steps whose time is known, for the speed that users see."""
     timed_s: float = 0.0
+    """How long those steps took. Unlike `Life.timed_s`, this is a duration."""
 
     @property
     def fingerprint(self) -> str:
@@ -133,6 +141,7 @@ class Missing:
     is_done: bool = False
     """Whether its loop has ended, or it has given up. Then only its data is missed."""
     has_given_up: bool = False
+    """Whether its command has failed for good."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +152,7 @@ class Slicing:
     period: int
     """The slices repeat after this many samples: the smallest batch size of any site."""
     slices: dict[int, BatchSlice] = field(hash=False)
+    """By seat number. A seat that isn't listed skips these batches."""
 
 
 @dataclass(slots=True)
@@ -170,6 +180,7 @@ class WorkloadState(_WithView):
     """The root of the workload's state. Its `view` is the method's state, and is read-only."""
 
     leases: LeaseBook = field(default_factory=LeaseBook)
+    """Which samples of a shared dataset are handed out to which site."""
     length: Length = field(default_factory=Length)
     loops: Loops = field(default_factory=Loops)
     seats: Seats = field(default_factory=Seats)
@@ -192,9 +203,9 @@ class WorkloadState(_WithView):
     progress: float = 0.0
     """How much of the length is merged, or is expected to be merged (`progress.py`)."""
     done: float = 0.0
-    """The run's progress from 0 to 1."""
+    """The run's progress as a fraction, from 0 to 1."""
     due: float = 0.0
-    """The length, as far as `ledger.py` knows it."""
+    """How much work the run has to do in all, as far as that is known (`ledger.py`)."""
     is_trained: bool = False
     """Whether the whole length is trained, so that the run can end."""
     resting: list[str] = field(default_factory=list)
@@ -263,12 +274,12 @@ class WorkloadState(_WithView):
         A run that was started by hand only knows that M will come, so it lists them as `UNNAMED`.
         """
         too_late = {name for name, site in self.sites.items() if site.is_too_late}
-        seen = self.view.processes.keys() - too_late
+        seen = self.view.processes.keys() - too_late  # `processes` has every site that has joined
         if self.listed:
             return [name for name in self.listed if name not in seen]
-        given_up = [name for name in self.missing if name not in seen]
-        num_unnamed = M - self.num_joined - len(given_up)
-        return given_up + [UNNAMED] * num_unnamed
+        named = [name for name in self.missing if name not in seen]  # as after giving up
+        num_unnamed = M - self.num_joined - len(named)
+        return named + [UNNAMED] * num_unnamed
 
     @property
     def num_joined(self) -> int:

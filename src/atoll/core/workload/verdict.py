@@ -11,7 +11,8 @@ remaining work, and `judge` picks the outcome by whether enough of the run's len
     site_missing   sites have waited for another   complete           suspended
     stalled        no site's work counts           complete           suspended
 
-The causes `stopped` and `stalled` come from the method, and not from `why_stop`.
+The causes `stopped` and `stalled` come from `core/method/`, and not from `why_stop`. *Enough* is
+nearly all of the length (`seats.ENOUGH`).
 
 The user can continue a suspended run by starting the sites again. If that can't help, because all
 loops have ended and have no work left, the run is incomplete instead. docs/contract.md lists what
@@ -38,24 +39,26 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     has_loop_ended = any(seat.end for seat in state.seats.taken.values())
     # Merging is paused while non-IID data is absent. A *resting* site has trained all that its data
     # needs. In both cases, and after a loop has ended, some sites are waiting for others.
-    is_paused = state.held_since_s != NEVER and bool(shares.absent_sites(state, settings, run))
-    is_any_resting = any(map(state.view.roster.present, state.resting))
+    is_paused = _is_merging_held(state) and bool(shares.absent_sites(state, settings, run))
+    is_any_resting = any(state.view.roster.present(name) for name in state.resting)
     is_any_waiting = has_loop_ended or is_paused or is_any_resting
     # The sites that could add to the model, though perhaps only once their links are back.
-    able = [each for each in state.view.trusted() if not (is_paused or each.name in state.resting)]
+    contributors = [
+        member for member in state.view.trusted() if not (is_paused or member.name in state.resting)
+    ]
 
     # 1. The run goes on if a site is training, or if it only has to wait: for sites that are all
     # gone without having finished or failed, or for a late site's data.
-    is_any_training = any(member.state != AWAY for member in able)
+    is_any_training = any(member.state != AWAY for member in contributors)
     may_all_return = not (is_any_waiting or state.given_up)
     if is_any_training or may_all_return or late_data.is_second_half_reserved(state, settings, run):
         state.idle_since_s = NEVER
         return None
 
     # 2. Nobody is training. The run ends if it is nearly all trained, or if nobody can come.
-    if not able and ledger.is_enough(state, settings, run, is_final=False):
+    if not contributors and ledger.is_enough(state, settings, run, is_final=False):
         return Stop("trained", ALL_FINISHED if has_loop_ended else ALL_TRAINED)
-    awaited = _awaited(state, settings, run, is_paused) or [member.name for member in able]
+    awaited = _awaited(state, settings, run, is_paused) or [member.name for member in contributors]
     if not awaited:
         if names := sorted(state.given_up):
             return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
@@ -70,11 +73,16 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     return Stop("site_missing", f"it has waited {waited} for {enumerated(awaited)}")
 
 
+def _is_merging_held(state: WorkloadState) -> bool:
+    """Whether merges are held up, because some non-IID data is too far behind or is absent."""
+    return state.held_since_s != NEVER
+
+
 def awaited_now(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """The sites that the others are waiting for, while none adds to the model."""
     if state.idle_since_s == NEVER:
         return []
-    return _awaited(state, settings, run, is_paused=state.held_since_s != NEVER)
+    return _awaited(state, settings, run, is_paused=_is_merging_held(state))
 
 
 def _awaited(
@@ -93,7 +101,8 @@ def _awaited(
             names.append(name)
     if not is_paused:
         return names
-    # A site whose data is already at a present site wouldn't end the pause.
+    # A site whose data is already at a present site wouldn't end the pause. One that isn't in
+    # `state.sites` has never joined, so its data may be the absent data.
     absent = shares.absent_sites(state, settings, run)
     return [name for name in names if name not in state.sites or name in absent]
 

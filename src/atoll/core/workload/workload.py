@@ -81,7 +81,8 @@ class JobWorkload:
         return loop_orders.warning_for(self.state, self.run, member)
 
     def refresh_orders(self, out: Recorder) -> None:
-        if self.state.view.now_s >= self.state.scaled_s + learning_rate.EVERY_S:
+        last_refresh_s = self.state.scaled_s  # `learning_rate.update` sets it
+        if self.state.view.now_s >= last_refresh_s + learning_rate.EVERY_S:
             loop_seats.update(self.state, self.settings, self.run, out)
             learning_rate.update(self.state, self.settings, self.run, out)
 
@@ -111,11 +112,14 @@ class JobWorkload:
         return self.state.length.total(self.run)
 
     def duration_s(self, training: Sequence[MemberView]) -> float:
+        """How long the whole run takes at the speed of these sites; infinite if that is unknown."""
         if self.run.unit == "steps":
-            per_s = math.fsum(self.state.worth_of(member) / member.step_s for member in training)
+            work_per_s = math.fsum(
+                self.state.worth_of(member) / member.step_s for member in training
+            )
         else:
-            per_s = math.fsum(member.tokens_per_s for member in training)
-        return self.length() / per_s if per_s and self.length() else math.inf
+            work_per_s = math.fsum(member.tokens_per_s for member in training)
+        return self.length() / work_per_s if work_per_s and self.length() else math.inf
 
     def needs_every_site(self) -> bool:
         return shares.are_in_force(self.state, self.run)
@@ -131,7 +135,7 @@ class JobWorkload:
     def update_progress(self, out: Recorder) -> None:
         before = self.state.is_trained, self.state.resting
         progress.update(self.state, self.settings, self.run)
-        if (self.state.is_trained, self.state.resting) != before:
+        if (self.state.is_trained, self.state.resting) != before:  # some site has to stop or go on
             out.notify(self.state.view.roster.members)
 
     def why_stop(self) -> Stop | None:
@@ -155,6 +159,7 @@ class JobWorkload:
         return joining.finish_join(self.state, self.settings, self.run, member, self._before, out)
 
     def on_step(self, member: MemberView, num_steps: int) -> None:
+        """Note a trusted site's position, speed and loss, after it has taken `num_steps` more."""
         state, report, site = self.state, member.report, self.state.sites.get(member.name)
         if site is None:  # a guest
             return
@@ -165,6 +170,7 @@ class JobWorkload:
         if "loss" in report.metrics:
             site.losses.add(report.metrics["loss"])
             if shares.may_be_non_iid(state, self.run):
+                # A loss that stays above the other sites' is a sign of non-IID data.
                 site.signs.add_loss(report.metrics["loss"], state.lowest_loss)
 
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:

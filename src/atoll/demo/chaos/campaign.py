@@ -3,6 +3,13 @@
 The *storm* is the period in which faults are injected. It begins once all learners are training,
 and lasts for `minutes`. Then the processes that were hit last get time to recover, and the run is
 stopped. Even after an error, all processes are stopped and all faults are ended.
+
+    time               what has happened
+    0                  the processes are started
+    `_all_training_s`  every learner has taken a step, and something is merged
+    `begun_s`          `WARM_ROUNDS` later, the storm begins
+    + `minutes`        the storm ends
+    `ended_s`          all have recovered and `SETTLE_ROUNDS` have passed, or `HEAL_S` has run out
 """
 
 from __future__ import annotations
@@ -60,9 +67,10 @@ def run_for(file: DemoFile, minutes: float) -> DemoFile:
             "train faster when one is killed, and the metrics are wrong"
         )
     steps = (START_S + 60 * minutes + HEAL_S) / local.min_step_s
-    steps += WARM_ROUNDS * file.syncer.protocol.H
-    budget = int(steps * local.learners * train.batch_size * train.model.context)
-    syncer = file.syncer.with_table("run", budget_tokens=budget, budget_steps=0)
+    steps_per_round = file.syncer.protocol.H
+    steps += WARM_ROUNDS * steps_per_round
+    budget_tokens = int(steps * local.learners * train.batch_size * train.model.context)
+    syncer = file.syncer.with_table("run", budget_tokens=budget_tokens, budget_steps=0)
     return replace(file, syncer=syncer.with_table("service", port=free_port()))
 
 
@@ -71,17 +79,23 @@ class Campaign:
     """A run with faults. Times are in seconds since its processes were started (-1: not yet)."""
 
     root: Path
+    """The run's folder."""
     file: DemoFile
     faults: list[TimedFault]
     minutes: float
+    """How long the storm lasts."""
     on_progress: Callable[[Campaign], None] = lambda _: None
     """Called several times a second. Benchmarks use it to take their own measurements."""
     begun_s: float = -1.0
     """When the storm began, `WARM_ROUNDS` after all learners were training."""
     ended_s: float = -1.0
+    """When the run began to be stopped."""
     session: Session = field(init=False)
+    """Launches the processes and follows the run. `run` creates it, and the next two."""
     links: Links = field(init=False)
+    """A proxy for each learner's link to the syncer, for network faults."""
     injector: Injector = field(init=False)
+    """Injects the faults from a thread, and notes when their targets have recovered."""
     _all_training_s: float = float("inf")
     """When all learners were first seen training."""
     _status: Status = field(default_factory=Status)
@@ -138,15 +152,15 @@ class Campaign:
     @property
     def is_over(self) -> bool:
         """Whether the storm is over, and all processes have recovered or run out of time."""
-        late_s = self.storm_s - 60 * self.minutes  # the time since the storm's end
-        if self.begun_s < 0 or late_s < 0:
+        since_storm_s = self.storm_s - 60 * self.minutes
+        if self.begun_s < 0 or since_storm_s < 0:
             return False
         injected = self.injector.struck
         recovered_s = [fault.back_s for fault in injected if fault.is_back]
         have_all_recovered = self.injector.is_over and len(recovered_s) == len(injected)
-        last_s = max(recovered_s, default=self.begun_s + 60 * self.minutes)
-        has_settled = self.now_s >= last_s + SETTLE_ROUNDS * self._round_s + 2.0
-        return (have_all_recovered and has_settled) or late_s > HEAL_S
+        last_recovery_s = max(recovered_s, default=self.begun_s + 60 * self.minutes)
+        has_settled = self.now_s >= last_recovery_s + SETTLE_ROUNDS * self._round_s + 2.0
+        return (have_all_recovered and has_settled) or since_storm_s > HEAL_S
 
     # ------------------------------------------------------------ helpers
 
@@ -162,10 +176,10 @@ class Campaign:
         joins as a guest (an untrusted site) if a fault will make it falsify its uploads.
         """
         self.orders.mkdir(exist_ok=True)
-        victim = obeying(self.orders, part.name)
+        victim_command = obeying(self.orders, part.name)
         # The command begins with the words that start Atoll (`part.atoll`). Replace those.
         arguments = shlex.split(part.table.command)[len(part.atoll) :]
-        table = replace(part.table, command=shlex.join([*victim, *arguments]))
+        table = replace(part.table, command=shlex.join([*victim_command, *arguments]))
         # With `healthy_s` = 0, the command is restarted however often it dies.
         part = msgspec.structs.replace(part, table=table, healthy_s=0.0)
         if part.is_syncer:
@@ -176,8 +190,8 @@ class Campaign:
         if part.name in liars:
             invite = invite.with_pass(folder.own_secret(), part.name, Role.LEARNER)
         address = Address(LOOPBACK, self.links.ports[self.file.names.index(part.name)])
-        text = text_of(replace(invite, addresses=(address,))).decode()
-        return msgspec.structs.replace(part, invite=text)
+        invite_text = text_of(replace(invite, addresses=(address,))).decode()
+        return msgspec.structs.replace(part, invite=invite_text)
 
     def _on_progress(self, session: Session) -> None:
         """Called regularly in the main thread: check what has recovered, and start the faults once

@@ -9,7 +9,8 @@ standard input, one JSON object per line, and answers each one with `ok`:
     {"links": [0], "up": {"mbit_s": 8}, "down": {}}   change both directions of a link (`Shape`).
                                                       `up` is towards the syncer
     {"links": [0], "act": "reset"}                    break its connections: `reset` or `half_open`
-    {"frozen": [1234]}                                which processes are frozen now
+    {"frozen": [1234]}                                the IDs of the processes that a fault has
+                                                      paused with SIGSTOP, and not yet resumed
 
 When standard input closes, the proxy resumes the frozen processes and exits. That way, none of them
 stays frozen if `atoll chaos` is killed.
@@ -34,7 +35,9 @@ from dataclasses import dataclass
 from atoll.core.arithmetic import ceil_div
 
 CHUNK_BYTES = 128 << 10
+"""The most that a connection forwards at once."""
 PACKET_BYTES = 1460
+"""The data in one TCP packet on Ethernet."""
 TURN_S = 0.02
 """On a link with a speed limit, a connection sends about this long before another gets a turn."""
 RESEND_S = 0.2
@@ -59,6 +62,10 @@ class Shape:
     cut: bool = False
     """Nothing gets through, but connections aren't closed."""
 
+    @property
+    def bytes_per_s(self) -> float:
+        return self.mbit_s * 1e6 / 8
+
 
 class Direction:
     """One direction of a link. Its shape is shared by all connections."""
@@ -69,6 +76,7 @@ class Direction:
         """
         self._rng = random.Random(seed)
         self._free_at_s = 0.0
+        """When all bytes so far will have been sent, at the speed limit."""
         self.put(shape)
 
     def put(self, shape: Shape) -> None:
@@ -85,15 +93,18 @@ class Direction:
         On a slow link, long turns would delay the other connections by seconds, which a real link
         doesn't do.
         """
-        turn_bytes = round(self.shape.mbit_s * 1e6 / 8 * TURN_S) or CHUNK_BYTES
+        turn_bytes = round(self.shape.bytes_per_s * TURN_S) or CHUNK_BYTES  # 0: no speed limit
         return max(PACKET_BYTES, min(CHUNK_BYTES, turn_bytes))
 
     def wait_s(self, num_bytes: int, now_s: float) -> float:
-        """How long to delay these bytes, because of the speed limit, the delay and lost packets."""
+        """How long to delay these bytes, because of the speed limit, the delay and lost packets.
+
+        This reserves the link for them, so that the bytes of the next call wait behind them.
+        """
         shape, wait_s = self.shape, self.shape.delay_s
         if shape.mbit_s > 0:
-            took_s = num_bytes / (shape.mbit_s * 1e6 / 8)
-            self._free_at_s = max(self._free_at_s, now_s - CREDIT_S) + took_s
+            transfer_s = num_bytes / shape.bytes_per_s
+            self._free_at_s = max(self._free_at_s, now_s - CREDIT_S) + transfer_s
             wait_s += max(0.0, self._free_at_s - now_s)
         if shape.loss > 0:
             packets = ceil_div(num_bytes, PACKET_BYTES)
@@ -135,25 +146,25 @@ class ProxiedLink:
                 connection.is_half_open = True
 
     async def connect(
-        self, reader: asyncio.StreamReader, learner_end: asyncio.StreamWriter
+        self, from_learner: asyncio.StreamReader, learner_end: asyncio.StreamWriter
     ) -> None:
         """Forward a new connection. If the link is cut, the attempt hangs, as a real one would."""
         for direction in (self.up, self.down):
             await direction.is_open.wait()
         try:
-            answers, syncer_end = await asyncio.open_connection("127.0.0.1", self._port)
+            from_syncer, syncer_end = await asyncio.open_connection("127.0.0.1", self._port)
         except OSError:
             _break(learner_end)
             return
         connection = _ProxiedConnection(learner_end, syncer_end)
         self._connections.append(connection)
 
-        async def pump_answers() -> None:
-            await _pump(answers, learner_end, self.down, connection)
+        async def pump_down() -> None:
+            await _pump(from_syncer, learner_end, self.down, connection)
             if not connection.is_half_open:  # otherwise the learner mustn't notice
                 asyncio.get_running_loop().call_later(LINGER_S, learner_end.close)
 
-        await asyncio.gather(_pump(reader, syncer_end, self.up, connection), pump_answers())
+        await asyncio.gather(_pump(from_learner, syncer_end, self.up, connection), pump_down())
         self._connections.remove(connection)
         learner_end.close()
         syncer_end.close()
@@ -182,7 +193,7 @@ async def _pump(
 def _break(end: asyncio.StreamWriter) -> None:
     """Close a connection with a TCP reset."""
     with suppress(OSError):
-        linger = struct.pack("ii", 1, 0)
+        linger = struct.pack("ii", 1, 0)  # on, for 0 seconds: closing then sends a reset
         end.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
     end.transport.abort()
 

@@ -1,0 +1,152 @@
+"""Changes the seats when the log's records are applied. `records.py` calls these functions.
+
+A *seat* is a numbered place in the run, which a replacement site inherits (`seats.py`). A *plain
+loop* is a script that runs to its own end. The run may still stop such a loop once its seat's work
+is done, unless the seat `is_whole`: then the loop is left to run until it ends by itself.
+
+    event                                the seat's `is_whole`   its `end`
+    a site takes it with a new process   false                   forgotten, unless the run relies on
+                                                                 it and waits for this site's loop
+    a loop begins in it                  as the record says
+    its loop moves to another seat       false
+    its loop ends by itself                                      set
+    any loop's end is final              false, if restarted
+    new slices leave it out              false
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from itertools import count
+
+from atoll.core.batch_slices import BatchSlice
+from atoll.core.method.interface import Fields, MemberView
+from atoll.core.plans import NO_PLAN, Plan
+from atoll.core.workload.seats import LoopEnd, Seat
+from atoll.core.workload.state import Slicing, WorkloadState
+
+
+def take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
+    """Give a joining site a seat."""
+    site, plan = state.sites[name], state.lives[name].plan or NO_PLAN
+    number = _choose_seat(state, name, plan)
+    seat = state.seats.taken.setdefault(number, Seat(plan=plan))
+    site.is_too_late = False
+    if is_new_process:  # its script has started again
+        state.seats.forget_unconfirmed_end(name)
+        site.has_finished = False
+        seat.is_whole = False  # a `loop` record will say if the new loop runs to its own end
+        run_waits_for_loop = plan.assignment.ends_itself
+        if not run_waits_for_loop:
+            seat.end = None
+    # A loop that resumes from its own checkpoint has fewer steps left, but its seat isn't shorter.
+    is_plain_loop = plan.job.ends_itself
+    is_resumed = is_plain_loop and plan.job.total_steps < seat.plan.job.total_steps
+    seat.plan = replace(seat.plan, dataset=plan.dataset) if is_resumed else plan
+    seat.site = name
+    site.seat = number
+
+
+def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:
+    """The number of a joining site's seat.
+
+    A site keeps its seat, unless another site has taken it meanwhile. Otherwise it inherits the
+    first abandoned seat that had the same dataset, or gets a new seat.
+    """
+    taken = state.seats.taken
+    for number, seat in taken.items():
+        if seat.site == name:
+            return number
+    here = [member.name for member in state.view.roster.everybody()]
+    expected = {*here, *state.missing, *state.listed}
+    in_use = {state.sites[other.name].seat for other in other_trusted_sites(state, name)}
+    for number, seat in sorted(taken.items()):
+        is_abandoned = seat.site not in expected and number not in in_use and seat.end is None
+        if is_abandoned and seat.plan.dataset.id == plan.dataset.id:
+            return number
+    return next(number for number in count() if number not in taken)
+
+
+def other_trusted_sites(state: WorkloadState, name: str) -> list[MemberView]:
+    """The trusted members of the run, except the site `name`."""
+    return [member for member in state.view.trusted() if member.name != name]
+
+
+def apply_finished(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `finished` record: a site's loop has ended by itself.
+
+    Its fields are:
+
+        end         a `LoopEnd` as JSON. It is *final* unless an error may have ended the loop early
+        is_needed   a flag: the site's data is non-IID, and the run still misses it
+    """
+    name, site = fields["learner"], state.sites[fields["learner"]]
+    end = LoopEnd(**json.loads(fields["end"]))
+    site.has_finished = end.is_final
+    state.seats.taken[site.seat].end = end
+    if not end.is_final:
+        return
+    for seat in state.seats.taken.values():
+        # A restarted loop was only left to run to its own end because no loop had shown where the
+        # run ends. Now it can be stopped when its seat's work is done.
+        is_restarted = seat.began_at != 0
+        if is_restarted:
+            seat.is_whole = False
+    if "is_needed" not in fields:
+        state.missing.pop(name, None)
+
+
+def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None:
+    """Apply a `loop` record: a plain loop has begun in a seat, or has moved to another seat.
+
+    Its fields are:
+
+        seat        the number of the loop's seat from now on
+        left_at     the position, in samples, that its old seat has reached
+        is_whole    a flag: the loop is left to run to its own end
+        began_at    the work that the seat had done before this loop; above 0 after a restart
+        on_time_s   the time of the record, if the site counts as having begun with the run
+    """
+    name, number = fields["learner"], int(fields["seat"])
+    site = state.sites[name]
+    if number != site.seat:  # it leaves its old seat, whose work it has trained
+        old = state.seats.taken[site.seat]
+        reached = int(fields["left_at"])
+        old.positions = {
+            fragment: max(reached, old.positions.get(fragment, 0))
+            for fragment in range(num_fragments)
+        }
+        old.site = ""
+        old.is_whole = False
+        site.seat = number
+        state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
+    seat = state.seats.taken[number]
+    seat.is_whole = "is_whole" in fields
+    seat.began_at = float(fields["began_at"])
+    is_restarted = seat.began_at > 0
+    if seat.is_whole and is_restarted:
+        state.loops.have_begun_again = True
+    if "on_time_s" in fields:
+        state.loops.began_s = float(fields["on_time_s"])
+
+
+def apply_slices(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `slices` record. It replaces all slicings from its first position on.
+
+    Its field `divisions` is a JSON list of `[first_sample, period, {seat: [start, stop]}]`.
+    """
+    new = [
+        Slicing(first_sample, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
+        for first_sample, period, slices in json.loads(fields["divisions"])
+    ]
+    loops = state.loops
+    kept = [slicing for slicing in loops.divisions if slicing.first_sample < new[0].first_sample]
+    loops.divisions = [*kept, *new]
+    for number, seat in state.seats.taken.items():
+        if number not in new[0].slices:  # its loop will skip batches, so it has to be stopped
+            seat.is_whole = False
+    for slicing in new:
+        starts = [part.start for part in slicing.slices.values()]
+        if starts.count(0) > 1:  # two seats have the batch's first samples
+            loops.have_overlapped = True
