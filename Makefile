@@ -125,7 +125,7 @@ test-slow: $(EXTRAS_STAMP)
 test-long: $(EXTRAS_STAMP)
 	$(LONG) -m '(scenario or slow) and not extended and not heavy' --durations=30 $(PYTEST_FLAGS)
 
-# They use no clock, so CI runs them at a low priority whenever a core is idle.
+# They use no clock, so CI runs them beside its other stages.
 test-simulated: $(STAMP)
 	$(PYTEST) -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core tests/contract $(PYTEST_FLAGS)
 
