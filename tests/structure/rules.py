@@ -327,7 +327,7 @@ def deleting(tree: ast.AST) -> Iterator[Complaint]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute | ast.Name):
             name, owner = _last_name(node), _last_name(getattr(node, "value", None))
-            is_run_folders = (name, owner) == ("delete", "folder")
+            is_run_folders = name == "delete" and owner in ("folder", "_folder")
             is_method = isinstance(node, ast.Attribute) and name in DELETERS and not is_run_folders
             if is_method or name == "rmtree" or (name, owner) == ("remove", "os"):
                 yield Complaint(node.lineno, f"use atoll.deleting, not {name}")

@@ -291,8 +291,8 @@ class LearnerRuntime:
         self._processes.rest(self._report(), is_wait_over)  # like `cross`, but again and again
         if not (channel.progress.must_stop or channel.progress.is_over):  # there is more data
             self._is_out_of_data = False
-            waited_s = time.monotonic() - began_s
-            self._counters.last_step_at_s += waited_s  # the wait isn't part of a step
+            if self._counters.last_step_at_s:  # don't count the wait as part of a step
+                self._counters.last_step_at_s += time.monotonic() - began_s
             self._processes.cross(self._report())
 
     def _await_initial_model(self) -> None:

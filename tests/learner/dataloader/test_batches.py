@@ -22,9 +22,9 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 import atoll
 from atoll.core.messages import Granted, LearnerReport
 from atoll.core.settings import ProtocolSettings
-from atoll.learner.dataloader.options import loader_options
 from atoll.learner.errors import DataError
 from atoll.learner.learner import Learner
+from atoll.learner.loader_options import loader_options
 from atoll.learner.site_options import SiteOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of

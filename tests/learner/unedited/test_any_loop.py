@@ -71,7 +71,7 @@ def test_user_can_name_another_model() -> None:
 
 def test_step_before_joining_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its gradients belong to weights that joining may replace."""
-    monkeypatch.setattr(AnyLoop, "_join", lambda _: None)
+    monkeypatch.setattr(AnyLoop, "_join_or_exit", lambda *_: None)
     model = nn.Linear(4, 1)
     optimizer, before = torch.optim.AdamW(model.parameters()), model.weight.clone()
     model(torch.ones(4)).backward()
