@@ -106,12 +106,14 @@ def training_time_s(extra: float) -> float:
     conditions = Conditions(merge_s=PROTOCOL.merge_s, check=False)
     world = World(protocol, run, own + others, conditions, Payload(TOKENS_PER_STEP))
     state, limit_s = world.syncer.core.state, 3 * NUM_STEPS * CHIPS.step_s
-    half = world.run_until(lambda: state.trained >= budget / 2, limit_s)
+    half = world.run_until(lambda: state.trained_tokens >= budget / 2, limit_s)
     assert half, "half of the budget was not reached"
     for island in others:
         world.learners[island.name].start()
     # Training times are compared at equal trained tokens; the run's own budget is of merged ones.
-    assert world.run_until(lambda: state.trained >= budget, limit_s), "the budget was not trained"
+    assert world.run_until(lambda: state.trained_tokens >= budget, limit_s), (
+        "the budget was not trained"
+    )
     world.syncer.tell(ev.StopAsked("the budget is trained"))
     assert world.run_until(lambda: state.phase == ENDED, limit_s), "the run did not end"
     return world.clock.now_s

@@ -492,7 +492,9 @@ def _expect_last_work(world: World, storm: Storm) -> None:
     state = world.syncer.core.state
     counted = [member for member in state.roster.live() if state.workload.life_of(member).unmerged]
     world.syncer.tell(StopAsked("enough"))
-    world.run_until(lambda: not state.proposed, math.inf)  # until then, a crash would forget it
+    world.run_until(
+        lambda: not state.proposed_phase, math.inf
+    )  # until then, a crash would forget it
     has_fault = storm.dice.random() < 0.5
     if has_fault:
         fault = storm.kinds[storm.dice.choice(sorted(storm.kinds))]
@@ -520,10 +522,12 @@ def _expect_shares(world: World) -> None:
     assert {*state.workload.sites} <= {*payload.trusted}, "a guest has a share"
     nodes = [world.learners[name] for name in payload.trusted]
     if all(node.boast == 1 and _keeps_up(node, world) for node in nodes):
-        before, spent = dict(payload.counted), state.spent
+        before, spent = dict(payload.counted), state.merged_length
 
         def has_advanced() -> bool:
-            return state.spent > spent and all(payload.counted[e] > before[e] for e in before)
+            return state.merged_length > spent and all(
+                payload.counted[e] > before[e] for e in before
+            )
 
         step_s = max(4.0, *(node.spec.step_s for node in nodes))
         limit_s = 25 * step_s * world.settings.H + 25 * max(_round_s(node, world) for node in nodes)

@@ -170,7 +170,7 @@ def test_stopped_sites_train_on_if_the_run_becomes_longer() -> None:
 def test_other_recipes_end_with_their_budget_merged(settings: dict[str, Any]) -> None:
     run = sail(run={"budget_tokens": 6000}, tau=2, **settings)
     run.until(lambda: run.syncer.state.phase == ENDED)
-    assert 5900 <= run.syncer.state.spent <= 6300
+    assert 5900 <= run.syncer.state.merged_length <= 6300
 
 
 def test_work_is_no_progress_without_a_quorum() -> None:
@@ -259,7 +259,7 @@ def test_slower_world_makes_the_same_run(params: float, mbit_s: float, num_proce
         )
         whole = TrainingJob(int(params), sites, dict.fromkeys("abc", 8), 600, merging_s=factor)
         state = PlayedJob(whole).play().world.syncer.core.state
-        return state.spent, state.tally.merges
+        return state.merged_length, state.tally.merges
 
     usual = outcome(1)
     for factor in (4, 16, 64):

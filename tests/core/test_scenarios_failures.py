@@ -50,12 +50,12 @@ def test_others_do_not_wait_for_a_dead_learner() -> None:
 
 def test_dead_learner_only_loses_steps_since_its_last_merged_pseudo_gradient() -> None:
     run = began(sail([1.0, 1.0]))
-    merged = {p: run.syncer.state.roster.members["b"].through[p] for p in range(3)}
+    merged = {p: run.syncer.state.roster.members["b"].merged_up_to_token[p] for p in range(3)}
     trained = run["b"].tokens
     run["b"].kill()
     run.go(30.0)
     assert all(trained - through <= (12 + 3) * 100 for through in merged.values())
-    settled = run.syncer.state.fragments[0].marks["b"]
+    settled = run.syncer.state.fragments[0].last_merged["b"]
     assert settled.incarnation == 2, "its earlier work stays merged"
 
 

@@ -172,7 +172,9 @@ def test_uploads_that_pile_up_before_a_fall_is_measured_are_worked_off(
     run = start(1e9, [link(100), link(100)], 1200).go(180.0)  # version 0 takes 80 s
     for node in run.world.learners.values():
         node.spec = replace(node.spec, link=link(10))
-    assert run.go(700.0).syncer.state.roster.members["a"].arrive_s < 100.0, "an upload takes 53 s"
+    assert run.go(700.0).syncer.state.roster.members["a"].call_to_arrival_s < 100.0, (
+        "an upload takes 53 s"
+    )
 
 
 @pytest.mark.slow
@@ -328,7 +330,7 @@ def test_run_that_continues_another_does_what_is_left(done_before: float, num_sk
     assert num_skipped <= told.merged < num_skipped + 50 and told.budget == 1000
     finish(run)
     assert isinstance(run.world.payload, Work)
-    assert run.syncer.state.spent == pytest.approx(1000 - num_skipped, abs=60)
+    assert run.syncer.state.merged_length == pytest.approx(1000 - num_skipped, abs=60)
     assert run.syncer.status()["share_done"] == 1
 
 

@@ -249,12 +249,12 @@ def test_learners_with_new_names_leave_no_state_behind() -> None:
         name = f"spot-{number}"
         syncer.join(name)
         syncer.round("a", name)
-        assert name in syncer.fragment().marks
+        assert name in syncer.fragment().last_merged
         syncer.leave(name)
     syncer.round("a")
     assert sorted(syncer.core.state.roster.members) == ["a"]
     assert sorted(syncer.core.state.schedule.tracks) == ["a"]
-    assert sorted(syncer.fragment().marks) == ["a"]
+    assert sorted(syncer.fragment().last_merged) == ["a"]
 
 
 # ---------------------------------------------------------------- the end
@@ -336,8 +336,8 @@ def test_budget_in_steps_counts_the_steps_of_all_learners() -> None:
     run = sail([1.0, 1.0], P=4, run={"budget_tokens": 0, "budget_steps": 100})
     run.until(lambda: run.syncer.state.phase == "ended", 300.0)
     status = run.syncer.status()
-    assert 100 <= run.syncer.state.spent < 100 + 2 * 24
-    assert status["merged"] == 100 * run.syncer.state.spent
+    assert 100 <= run.syncer.state.merged_length < 100 + 2 * 24
+    assert status["merged"] == 100 * run.syncer.state.merged_length
     assert status["budget"] == pytest.approx(100 * 100, rel=0.01)
 
 
@@ -407,7 +407,10 @@ def test_restarted_syncer_knows_every_published_merge() -> None:
         syncer.crash(state)
         fragment = syncer.fragment()
         assert (fragment.version, fragment.merged_tokens) == (3, 400 * 2 + 400 * 2 + 400)
-        assert {name: mark.version for name, mark in fragment.marks.items()} == {"a": 3, "b": 2}
+        assert {name: mark.version for name, mark in fragment.last_merged.items()} == {
+            "a": 3,
+            "b": 2,
+        }
         tally = syncer.core.state.tally
         assert (tally.merges, tally.solo, tally.learners_merged) == (3, 1, 5)
 
@@ -617,7 +620,7 @@ def facts(syncer: HandSyncer) -> object:
     state = syncer.core.snapshot()
     state.roster.heap.clear()
     for member in state.roster.members.values():
-        member.due_s = 0.0
+        member.next_check_s = 0.0
     return state
 
 

@@ -268,7 +268,7 @@ def test_deadline_depends_on_measured_upload_times() -> None:
     syncer.arrive("a")
     syncer.arrive("b")
     syncer.merge()
-    measured_s = syncer.core.state.roster.members["b"].arrive_s
+    measured_s = syncer.core.state.roster.members["b"].call_to_arrival_s
     assert measured_s == pytest.approx(3.0)
     syncer.steps(4)
     round = syncer.fragment().round
@@ -831,7 +831,7 @@ def test_upload_time_is_measured_over_many_rounds() -> None:
     syncer.close()
     syncer.merge()
     syncer.steps(4)
-    assert syncer.core.state.roster.members["b"].arrive_s > 7 * 4
+    assert syncer.core.state.roster.members["b"].call_to_arrival_s > 7 * 4
 
 
 def test_returning_learner_joins_an_open_round_without_a_quorum() -> None:

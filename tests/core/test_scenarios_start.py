@@ -33,7 +33,10 @@ def test_sites_train_at_once_and_share_the_upload_and_none_of_that_work_is_lost(
     assert "a, b are sending" in run.syncer.status()["waiting"]
     assert until_saved(run) == pytest.approx(ALL_OF_IT_S / 2, rel=0.05)
     first = run.go(700.0).syncer.state.roster.members["b"]
-    assert first.merged_tokens == sum(first.through) and min(first.through) > 300 * 100
+    assert (
+        first.tokens_in_all_merges == sum(first.merged_up_to_token)
+        and min(first.merged_up_to_token) > 300 * 100
+    )
     assert min(finish(run).values()) > 0.9
 
 
@@ -88,7 +91,7 @@ def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
     until_saved(run)
     run.go(200.0)  # the simulator checks what every pseudo-gradient builds on
     assert "other_weights" in [code for _, code, _ in run.notes]
-    assert run.syncer.state.roster.members["c"].merged_tokens
+    assert run.syncer.state.roster.members["c"].tokens_in_all_merges
 
 
 def test_restarted_syncer_asks_a_site_that_trains_although_another_is_back_first() -> None:

@@ -194,7 +194,7 @@ def test_loop_that_ends_on_a_thin_link_gets_the_time_to_send_its_work(tmp_path: 
                 time.sleep(0.05)
                 learner.step(tokens=1)
         state = service.driver.open_run().state
-        until(lambda: state.merged == 60, "all of its steps")
+        until(lambda: state.tokens_in_model == 60, "all of its steps")
 
 
 def test_sites_with_the_same_pretrained_model_do_not_download_it(tmp_path: Path) -> None:

@@ -114,7 +114,7 @@ def test_huge_token_counts_do_not_break_the_status(tmp_path: Path) -> None:
         merger.round()
         state = service.driver.run.state
         # As after two thousand rounds of somebody who is alone, and claims 2**53 tokens in each.
-        state.trained = 2**64 - 1
+        state.trained_tokens = 2**64 - 1
         for fragment in state.fragments:
             fragment.merged_tokens = 2**64 - 1
         for _ in range(3):

@@ -58,8 +58,7 @@ def _check_version(fragment: Fragment) -> list[str]:
         wrong.append(f"fragment {number} would jump to version {fragment.merge.version}")
     if fragment.version < 0 and not fragment.at_rest:
         wrong.append(f"fragment {number} has a round before version 0")
-    last_merged_by_learner = fragment.marks
-    for name, last_merged in last_merged_by_learner.items():
+    for name, last_merged in fragment.last_merged.items():
         if last_merged.version > fragment.version:
             wrong.append(f"fragment {number} has a merge from the future: {name}")
     return wrong
@@ -105,14 +104,16 @@ def _check_cached_counts(state: SyncerState) -> list[str]:
     """
     wrong: list[str] = []
     schedule = state.schedule
-    counted = [track for track in schedule.tracks.values() if track.counts]
+    counted = [track for track in schedule.tracks.values() if track.is_trusted_live]
     for number in range(len(state.fragments)):
-        due = sum(1 for track in counted if track.step >= track.thresholds[number])
+        due = sum(1 for track in counted if track.step >= track.due_at_step[number])
         if due != schedule.num_due[number]:
             wrong.append(f"fragment {number} is due for {due} learners, but the count is wrong")
     num_live = len(state.trusted_live())
-    if num_live != schedule.num_counted:
-        wrong.append(f"{num_live} trusted learners are live, {schedule.num_counted} are counted")
+    if num_live != schedule.num_trusted_live:
+        wrong.append(
+            f"{num_live} trusted learners are live, {schedule.num_trusted_live} are counted"
+        )
     return wrong
 
 
@@ -120,9 +121,9 @@ def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
     """Check that a learner knows each fragment's state, or will get it in a later `News` message.
 
     Call this after the learner has handled a `News` message. These messages are numbered, and the
-    syncer only sends a fragment whose `changed` number is above the last number that the learner
-    has received. So if the syncer changes a fragment and forgets to raise `changed`, the learner
-    never finds out (see `core/method/news.py`).
+    syncer only sends a fragment whose `changed_in_news` number is above the last number that the
+    learner has received. So if the syncer changes a fragment and forgets to raise
+    `changed_in_news`, the learner never finds out (see `core/method/news.py`).
     """
     member = syncer.roster.current(learner.name, learner.incarnation)
     has_syncer_restarted = learner.epoch != syncer.epoch
@@ -130,7 +131,7 @@ def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
         return []
     wrong: list[str] = []
     for fragment, known in zip(syncer.fragments, learner.holdings, strict=True):
-        if fragment.changed > learner.news_number or fragment.version < 0:
+        if fragment.changed_in_news > learner.news_number or fragment.version < 0:
             continue  # a later message will bring it, or there is nothing to tell yet
         if (known.latest, known.digest) != (fragment.version, fragment.digest):
             wrong.append(f"version {fragment.version} of fragment {fragment.number} is never told")

@@ -133,7 +133,7 @@ class PlayedJob:
         self.interval = state.interval
         open_round = state.fragments[event.pseudo_gradient.fragment].round
         if open_round is not None:
-            self.tau = open_round.tau
+            self.tau = open_round.steps_to_install
 
     @property
     def took_s(self) -> float:

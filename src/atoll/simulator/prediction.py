@@ -277,7 +277,7 @@ def _simulate(setup: Setup) -> Prediction:
     played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
     interval = played.interval  # the round length and the codecs that the syncer chose
     # However fast the links are, the sites need some time to handle each fragment.
-    min_fragment_s = played.world.syncer.core.state.serving_s
+    min_fragment_s = played.world.syncer.core.state.buffer_gap_s
     shortest_round_s = shortest.P * min_fragment_s
     min_round_steps = max(interval.steps, round(shortest_round_s / shortest.step_s))
     # The run doesn't wait for a site whose link is too slow, so the estimates leave it out.

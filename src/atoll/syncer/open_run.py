@@ -65,9 +65,9 @@ class OpenRun:
         present = [
             name
             for name, member in members.items()
-            if member.state != LEFT or member.since_s > since_s
+            if member.state != LEFT or member.gone_since_s > since_s
         ]
-        return [*present, *self.state.asking]
+        return [*present, *self.state.joining_processes]
 
     def tell(self, event: ev.SyncerEvent) -> list[fx.Effect]:
         """Handle an event, carry out its effects, and return them."""

@@ -205,9 +205,11 @@ class Snapshots:
             and passed_s >= MIN_BUCKET_INTERVAL_S
         )
         is_log_long = entry_id.entry >= self._last_entry + MAX_ENTRIES
-        passed_milestone = self._retention.milestone(self._budget_at_newest, state.spent) != ""
+        passed_milestone = (
+            self._retention.milestone(self._budget_at_newest, state.merged_length) != ""
+        )
         # This stays true until a snapshot succeeds, so after a failure it would fire at each entry.
-        was_rolled_back = state.spent < self._budget_at_newest and not self.trouble
+        was_rolled_back = state.merged_length < self._budget_at_newest and not self.trouble
         return (
             has_many_merges
             or has_old_merges
@@ -240,7 +242,7 @@ class Snapshots:
             revoked=dict(context.revocations),
             usage=context.log.usage,
         )
-        return _Capture(snapshot, run.state.merged, run.state.spent)
+        return _Capture(snapshot, run.state.tokens_in_model, run.state.merged_length)
 
     def write_last(self) -> None:
         """Write the last snapshot. Everything else has stopped, so this may block the thread."""

@@ -29,7 +29,7 @@ GOOD = PseudoGradient(
 def member(through: int = 0, dropped: int = 0) -> Member:
     """A learner in its third life, with `through` tokens merged."""
     third_life = new_member("a", "p1", 3, num_fragments=1)
-    third_life.through, third_life.dropped = [through], [dropped]
+    third_life.merged_up_to_token, third_life.last_dropped_number = [through], [dropped]
     return third_life
 
 
@@ -38,7 +38,7 @@ def code(
 ) -> str:
     """The reason code at version 5 and round 9, after pseudo-gradient 6 of this life was merged."""
     fragment = Fragment(0, version=5, round_number=9, final=final)
-    fragment.marks["a"] = LastMerged(3, 6, 5)
+    fragment.last_merged["a"] = LastMerged(3, 6, 5)
     reason = refusal(pseudo_gradient, fragment, member(through), replace(SETTINGS, **settings))
     if reason is None:
         return ""
@@ -107,7 +107,7 @@ def test_dropped_pseudo_gradient_stays_dropped() -> None:
 def other_life(**changes: Any) -> str:
     """The reason code if nothing of this life was merged yet."""
     fragment = Fragment(0, version=5, round_number=9)
-    fragment.marks["a"] = LastMerged(2, 99, 5)
+    fragment.last_merged["a"] = LastMerged(2, 99, 5)
     pseudo_gradient = replace(GOOD, **changes)
     reason = refusal(pseudo_gradient, fragment, member(), SETTINGS)
     return "" if reason is None else reason.code

@@ -400,7 +400,7 @@ def test_trained_tokens_count_every_life_once() -> None:
     syncer.stepped("a", 9, 9999, incarnation=old)
     assert codes(syncer.out, fx.Refuse) == ["replaced"]
     syncer.stepped("a", 1, 25)
-    assert syncer.core.state.trained == 375
+    assert syncer.core.state.trained_tokens == 375
 
 
 def test_merged_tokens_are_weighted_by_fragment_size() -> None:
@@ -428,7 +428,7 @@ def test_ended_run_continues_with_a_larger_budget(from_snapshot: bool) -> None:
     syncer.steps(4)
     syncer.arrive("b")
     syncer.merge()
-    assert (syncer.fragment().version, syncer.core.state.merged) == (3, 1200)
+    assert (syncer.fragment().version, syncer.core.state.tokens_in_model) == (3, 1200)
     syncer.crash()
     assert syncer.core.state.phase == "training", "the larger budget is durable"
     syncer.join("c")
@@ -461,7 +461,7 @@ def test_huge_token_count_in_a_report_does_not_end_the_run() -> None:
     syncer.round("a")
     syncer.stepped("guest", 5, 10**12)
     assert syncer.core.state.phase == "training"
-    assert syncer.core.state.trained < 100_000, "the claim isn't shown as trained either"
+    assert syncer.core.state.trained_tokens < 100_000, "the claim isn't shown as trained either"
 
 
 def test_pseudo_gradient_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
@@ -644,14 +644,14 @@ def test_session_continues_after_a_restart_without_a_snapshot() -> None:
     syncer.stepped("b", 3, 300)
     syncer.leave("b")
     syncer.crash()
-    assert syncer.core.state.trained == 300, "the record of a life's end has its tokens"
+    assert syncer.core.state.trained_tokens == 300, "the record of a life's end has its tokens"
     assert syncer.core.status()["away"] == 1
     syncer.back("a")
     assert lives_in(syncer.out) == {("a", "p1"): a}
     assert news_in(syncer.out)[0].epoch == 2
     assert blocks(syncer.out) == [0]
     syncer.stepped("a", 8, 800)
-    assert syncer.core.state.trained == 1100
+    assert syncer.core.state.trained_tokens == 1100
     assert want(syncer, "a", 2) == [0, 1]
     assert syncer.join("c") > b
 
@@ -719,7 +719,7 @@ def test_lost_record_of_a_phase_is_written_again() -> None:
     for fragment in range(4):
         syncer(ev.InitialStored(fragment, "0"))
     kept = syncer.core.durable()
-    assert kept.proposed == "training"
+    assert kept.proposed_phase == "training"
     syncer.log.pop()
     syncer.hold_back = False
     syncer.crash(kept)
@@ -856,7 +856,7 @@ def random_event(dice: random.Random, core: SyncerCore) -> Any:
     process = present.process if present and dice.random() < 0.7 else f"p{dice.randint(1, 5)}"
     record = dice.randint(1, core.state.record_number + 1)
     number = (present.report.number if present else 0) + dice.choice([-1, 1, 1, 1])
-    heard = (core.state.epoch, dice.randint(0, core.state.number))
+    heard = (core.state.epoch, dice.randint(0, core.state.next_news_number))
     stands = LearnerReport(name, process, LAYOUT, number, life, *heard)
     steps = replace(stands, step=tokens // 10, tokens=tokens, step_s=1.0)
     choices: list[tuple[int, object]] = [

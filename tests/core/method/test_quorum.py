@@ -24,7 +24,7 @@ def arrive(round: Round, name: str) -> None:
 def verdict(round: Round, now_s: float, K: int = 1, share: float = 0.5) -> tuple[str, float]:
     """Why the round is open or over, and when it will be over."""
     round.update_quorum(K, share, now_s)
-    return round.why(now_s).code, max(round.over_s(), now_s)
+    return round.why(now_s).code, max(round.closes_at_s(), now_s)
 
 
 def test_round_closes_at_once_when_all_pseudo_gradients_have_arrived() -> None:
@@ -94,7 +94,7 @@ def test_lost_quorum_resets_the_grace() -> None:
     assert verdict(made, 1.0, K=2) == ("grace", 3.0)
     del made.arrived["a"], made.expected["a"]
     assert verdict(made, 1.5, K=2)[0] == "below_quorum"
-    assert (made.enough_s, made.quorum_s) == (NEVER, NEVER)
+    assert (made.min_answers_s, made.quorum_s) == (NEVER, NEVER)
 
 
 def test_uncalled_or_repeated_pseudo_gradient_is_a_programming_error() -> None:

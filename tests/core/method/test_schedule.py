@@ -18,7 +18,7 @@ def schedule(*names: str, **settings: Any) -> tuple[Schedule, ProtocolSettings]:
     made = Schedule.of(s)
     for name in names:
         made.add(name, 0, s)
-        made.set_counts(name, True)
+        made.set_trusted_live(name, True)
     return made, s
 
 
@@ -69,10 +69,10 @@ def test_new_learner_starts_with_the_current_h() -> None:
     made, s = schedule("a", P=1, H=16, first_H=4, growing_rounds=2, look_ahead=0)
     play(made, s, 4)
     made.add("b", 100, s)
-    assert made.tracks["b"].thresholds == [104]
+    assert made.tracks["b"].due_at_step == [104]
     play(made, s, 20)
     made.add("c", 100, s)
-    assert made.tracks["c"].thresholds == [116]
+    assert made.tracks["c"].due_at_step == [116]
 
 
 def test_with_p_equal_to_h_one_fragment_is_called_per_step() -> None:
@@ -95,10 +95,10 @@ def test_kth_fastest_learner_makes_a_fragment_due() -> None:
 
 def test_only_counted_learners_make_fragments_due() -> None:
     made, _s = schedule("a", "b", P=1, look_ahead=0)
-    made.set_counts("a", False)
+    made.set_trusted_live("a", False)
     made.report("a", 100)
     assert made.pick(1, [False]) is None
-    made.set_counts("a", True)
+    made.set_trusted_live("a", True)
     assert made.pick(1, [False]) == 0, "steps in between count after its return"
 
 
@@ -122,7 +122,7 @@ def test_new_learner_makes_no_call_earlier() -> None:
     made, s = schedule("a", P=1, look_ahead=0)
     play(made, s, 12)  # called at 8, again due at 16
     made.add("b", 0, s)
-    made.set_counts("b", True)
+    made.set_trusted_live("b", True)
     made.report("b", 4)
     assert made.pick(1, [False]) is None
     made.report("a", 16)
@@ -154,16 +154,16 @@ def test_running_counts_match_a_recount(actions: list[tuple[str, str, int]], quo
         elif track is not None and action == "report":
             made.report(name, track.step + number)
         elif track is not None and action == "counts":
-            made.set_counts(name, number > 2)
+            made.set_trusted_live(name, number > 2)
         by_hand(made, quorum)
 
 
 def by_hand(made: Schedule, quorum: int) -> None:
-    counted = [track for track in made.tracks.values() if track.counts]
-    assert made.num_counted == len(counted)
-    assert made.num_apart == len([1 for t in counted if t.step >= t.apart_at])
+    counted = [track for track in made.tracks.values() if track.is_trusted_live]
+    assert made.num_trusted_live == len(counted)
+    assert made.num_past_gap == len([1 for t in counted if t.step >= t.gap_ends_at_step])
     for index in range(len(made.sync_intervals)):
-        due = len([1 for t in counted if t.step >= t.thresholds[index]])
+        due = len([1 for t in counted if t.step >= t.due_at_step[index]])
         assert made.num_due[index] == due
     index = made.pick(quorum, [False] * len(made.sync_intervals))
     assert index is None or made.num_due[index] >= quorum

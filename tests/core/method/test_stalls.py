@@ -35,12 +35,13 @@ def assert_suspended_after(run: Run, least_s: float, most_s: float) -> None:
 
 def test_run_whose_loops_all_hang_is_suspended_and_keeps_its_model() -> None:
     run = sail((STEP_S, STEP_S)).go(10 * MINUTE_S)
-    merged = run.syncer.state.merged
+    merged = run.syncer.state.tokens_in_model
     run["a"].stall(FOR_EVER_S)
     run.go(MINUTE_S)["b"].stall(FOR_EVER_S)
     assert_suspended_after(run, 29 * MINUTE_S, 31 * MINUTE_S)
     assert (
-        stopped(run) == {"a": SUSPENDED, "b": SUSPENDED} and run.syncer.state.merged >= merged > 0
+        stopped(run) == {"a": SUSPENDED, "b": SUSPENDED}
+        and run.syncer.state.tokens_in_model >= merged > 0
     )
 
 
@@ -116,13 +117,13 @@ def test_loop_that_shows_life_may_take_any_time(is_announced: bool) -> None:
     for _ in range(17):
         run.go(10 * MINUTE_S)["a"].tell(ev.SignOfLife())
     assert bool(run.syncer.status()["site_warnings"]) == is_announced
-    merged = run.syncer.state.merged
-    assert not stopped(run.go(HOUR_S)) and run.syncer.state.merged > merged
+    merged = run.syncer.state.tokens_in_model
+    assert not stopped(run.go(HOUR_S)) and run.syncer.state.tokens_in_model > merged
 
 
 def test_slow_steps_and_an_absent_syncer_are_no_stall() -> None:
     run = sail((45 * MINUTE_S, 4 * MINUTE_S), H=3).go(8 * HOUR_S)
-    assert not stopped(run) and run.syncer.state.merged
+    assert not stopped(run) and run.syncer.state.tokens_in_model
     for name in "ab":
         run[name].cut_link()
     run.go(5 * HOUR_S)

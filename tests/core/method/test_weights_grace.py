@@ -56,7 +56,7 @@ def timed(*arrivals_s: float, **settings: Any) -> Round:
     state = syncer.core.state
     state.merge_s, state.quorum_wait_s = 1.5, 2.0
     for member, arrive_s in zip(state.roster.live(), arrivals_s, strict=True):
-        member.arrive_s = arrive_s
+        member.call_to_arrival_s = arrive_s
     return new_round(state, syncer.settings, 1)
 
 
@@ -67,11 +67,11 @@ def test_grace_is_a_share_of_the_remaining_overlap() -> None:
 
 
 def test_automatic_tau_covers_all_who_keep_up_but_is_at_most_half_of_h() -> None:
-    assert timed(2, 2, 4).tau == 6
-    assert timed(2, 2, 20).tau == 4
-    assert timed(2, 11).tau == timed(60).tau == 12
-    assert timed(0).tau == 2, "before anything is measured"
-    assert timed(9, H=1).tau == 1
+    assert timed(2, 2, 4).steps_to_install == 6
+    assert timed(2, 2, 20).steps_to_install == 4
+    assert timed(2, 11).steps_to_install == timed(60).steps_to_install == 12
+    assert timed(0).steps_to_install == 2, "before anything is measured"
+    assert timed(9, H=1).steps_to_install == 1
 
 
 def test_average_starts_with_the_first_value_and_changes_slowly() -> None:

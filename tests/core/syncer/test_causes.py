@@ -10,7 +10,7 @@ import pytest
 from atoll.core.ids import LastMerged
 from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import new_member
-from atoll.core.method.state import Rival
+from atoll.core.method.state import RefusedProcess
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LIVE
@@ -27,7 +27,7 @@ def fragments(*newest: tuple[str, ...]) -> list[Fragment]:
     found = []
     for number, names in enumerate(newest):
         marks = {name: LastMerged(1, 1, 5 if name in names else 3) for name in ("a", "b", "c")}
-        found.append(Fragment(number, version=5, marks=marks))
+        found.append(Fragment(number, version=5, last_merged=marks))
     return found
 
 
@@ -38,7 +38,7 @@ def state_of(*states: str, merged: list[Fragment]) -> SyncerState:
     state.fragments, state.now_s = merged, 500.0
     for name, doing in zip("abc", states, strict=False):
         member = state.roster.members[name] = new_member(name, "process", 1, 2)
-        member.state, member.since_s = doing, 90.0
+        member.state, member.gone_since_s = doing, 90.0
     return state
 
 
@@ -105,7 +105,9 @@ def test_trouble_reported_by_a_learner_appears_once(code: str) -> None:
 
 def test_all_causes_are_listed_with_the_most_important_first() -> None:
     state = state_of(LIVE, LIVE, AWAY, merged=fragments(("a", "b"), ("a", "b")))
-    state.rivals["b"] = Rival("p2", asked_s=state.now_s - 20, refused_s=state.now_s - 10)
+    state.name_claimants["b"] = RefusedProcess(
+        "p2", asked_s=state.now_s - 20, refused_s=state.now_s - 10
+    )
     found = causes(state, "a")
     assert found["degraded"].startswith("more than one site is called b")
     assert {*found["troubles"]} == {"a", "b", "c"}

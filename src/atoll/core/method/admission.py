@@ -28,7 +28,7 @@ def refusal(
         _why_invalid(pseudo_gradient, fragment, member)
         or _why_already_counted(pseudo_gradient, fragment, member)
         or _why_too_late(pseudo_gradient, fragment, settings)
-        or _why_already_dropped(pseudo_gradient, member.dropped[fragment.number])
+        or _why_already_dropped(pseudo_gradient, member.last_dropped_number[fragment.number])
     )
 
 
@@ -62,7 +62,7 @@ def _why_already_counted(
     pseudo_gradient: PseudoGradient, fragment: Fragment, member: Member
 ) -> Reason | None:
     """Refuse a pseudo-gradient that overlaps with work which is already in the model."""
-    last_merged = fragment.marks.get(pseudo_gradient.id.learner)
+    last_merged = fragment.last_merged.get(pseudo_gradient.id.learner)
     if last_merged is not None and last_merged.incarnation == pseudo_gradient.id.incarnation:
         version, base = last_merged.version, pseudo_gradient.base
         if pseudo_gradient.id.number <= last_merged.number:
@@ -73,7 +73,7 @@ def _why_already_counted(
             # contains its previous one, so the two cover the same steps.
             text = f"version {version} already has some of its work: its base is {base}"
             return Reason("counted", text)
-    merged_until = member.through[fragment.number]
+    merged_until = member.merged_up_to_token[fragment.number]
     if pseudo_gradient.first_token < merged_until:
         return Reason("counted", f"work up to token {merged_until} was already merged or dropped")
     return None

@@ -85,8 +85,8 @@ def _deadline_s(
         return 0.0
     if member.state == AWAY:
         # If the site went away before the run began to end, the others have made up for its work.
-        went_away_while_ending = member.since_s >= state.finishing_s
-        return member.since_s + run.max_away_s if went_away_while_ending else 0.0
+        went_away_while_ending = member.gone_since_s >= state.finishing_s
+        return member.gone_since_s + run.max_away_s if went_away_while_ending else 0.0
     patience_s = unmerged.patience_s(settings, run, member)
     # The forward passes of an evaluation extend the deadline, unless the user has stopped the run.
     is_urgent = state.stop is not None and state.stop.cause == "stopped"
@@ -105,7 +105,7 @@ def _deadline_s(
 def _transfer_time_s(run: RunSettings, member: Member) -> float:
     """A generous estimate of how long the learner needs to download and upload what is left."""
     # Recent round trips include the latency, which the link's speed doesn't show.
-    round_trip_s = member.arrive_s + member.report.fetch_s  # one upload and one download
+    round_trip_s = member.call_to_arrival_s + member.report.fetch_s  # one upload and one download
     by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * round_trip_s
     # Cap the estimate from the link's speed, in case that speed is close to 0.
     longest_s = run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_s

@@ -10,8 +10,8 @@ changes that their training has made to it. Merging those gives the fragment's n
     waiting to retry a failed merge  `merge`, `retry_at_s`  the merge is ordered again
     finished                         `final`                the run goes back to training, if ever
 
-Snapshots store fields by name, so renaming one breaks existing runs. Points in time are on the
-syncer's clock, and `NEVER` is infinity.
+Snapshots store fields by name, so a renamed one needs an entry in `common/store/log/core_state.py`.
+Points in time are on the syncer's clock, and `NEVER` is infinity.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ class Fragment:
     """The checksum of that version's weights."""
     published_s: float = 0.0
     """When that version was published."""
-    changed: int = 1
+    changed_in_news: int = 1
     """The number of the first `News` message that includes the current state (see `news.py`)."""
     merged_tokens: int = 0
     """The tokens in all merges of this fragment."""
-    spent: int = 0
+    merged_length: int = 0
     """How much of the run's length is merged into this fragment, usually in samples."""
-    marks: dict[str, LastMerged] = field(default_factory=dict)
+    last_merged: dict[str, LastMerged] = field(default_factory=dict)
     """The last merged pseudo-gradient of each learner, by the learner's name."""
-    leads: dict[str, float] = field(default_factory=dict)
-    """How far each site's data is ahead of its share of the model (`workload/shares.py`)."""
+    data_lead_steps: dict[str, float] = field(default_factory=dict)
+    """How many steps each dataset is ahead of its share of the model (`workload/shares.py`)."""
 
     round: Round | None = None
     """The open round, if there is one."""
@@ -55,12 +55,12 @@ class Fragment:
     """The number of the newest round."""
     calls: list[tuple[int, float]] = field(default_factory=list)
     """The number and the start time of each of the last few rounds, oldest first."""
-    needed_intervals: list[int] = field(default_factory=lambda: [0])
+    recent_link_intervals: list[int] = field(default_factory=lambda: [0])
     """For each recent call, the longest sync interval in steps that the links needed until the next
     call. The last entry may still grow."""
     fallback: dict[str, PseudoGradient] = field(default_factory=dict)
     """Late pseudo-gradients that wait for the next round, by learner."""
-    refused: str = ""
+    last_refusal: str = ""
     """The reason for the latest refusal of a pseudo-gradient. Each merge clears it."""
 
     merge: Merge | None = None
@@ -94,7 +94,7 @@ class Fragment:
     @property
     def needed_steps(self) -> int:
         """The most steps that the links have needed for one of its recent rounds."""
-        return max(self.needed_intervals)
+        return max(self.recent_link_intervals)
 
     @property
     def at_rest(self) -> bool:
@@ -114,7 +114,7 @@ class Fragment:
 
     def has_merged(self, id: PseudoGradientId) -> bool:
         """Whether the work of this pseudo-gradient is merged, perhaps as part of a newer one."""
-        last_merged = self.marks.get(id.learner)
+        last_merged = self.last_merged.get(id.learner)
         return bool(
             last_merged
             and last_merged.incarnation == id.incarnation
@@ -126,7 +126,7 @@ class Fragment:
 
         This is true for every learner while the fragment has only had a few versions.
         """
-        last_merged = self.marks.get(name)
+        last_merged = self.last_merged.get(name)
         return self.version - (last_merged.version if last_merged else 0) <= RECENT_VERSIONS
 
     def pseudo_gradients_of(self, name: str) -> list[PseudoGradient]:

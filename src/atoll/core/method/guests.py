@@ -54,7 +54,7 @@ first pseudo-gradient after a restart.
 def is_called(state: MethodState, fragment: Fragment, member: Member) -> bool:
     """Whether this is a guest that should send a pseudo-gradient for the fragment's open round."""
     is_asked = fragment.round is not None and member.state == LIVE and member.name in state.guests
-    return is_asked and member.answered[fragment.number] < fragment.round_number
+    return is_asked and member.last_answered_round[fragment.number] < fragment.round_number
 
 
 # ---------------------------------------------------------------- capping the guests' claims
@@ -102,7 +102,7 @@ def with_capped_claims(
     for name, limit in _tokens_per_step_limits(state).items():
         if name not in pseudo_gradients:
             continue
-        pseudo_gradient, last_merged = pseudo_gradients[name], fragment.marks.get(name)
+        pseudo_gradient, last_merged = pseudo_gradients[name], fragment.last_merged.get(name)
         since_version = last_merged.version if last_merged else pseudo_gradient.base
         num_versions = fragment.version + 1 - since_version
         steps = int(min(pseudo_gradient.steps, num_versions * most_steps))
@@ -132,7 +132,7 @@ def merge_terms(
 
     weights = {}
     for name, pseudo_gradient in capped.items():
-        keeps_disagreeing = state.roster.members[name].outliers >= OUTLIERS_IN_A_ROW
+        keeps_disagreeing = state.roster.members[name].outliers_in_a_row >= OUTLIERS_IN_A_ROW
         is_excluded = name in state.guests and keeps_disagreeing
         weights[name] = 0.0 if is_excluded else term_for(pseudo_gradient).weight
     weights = within_share(weights, state.guests, settings.guest_share)

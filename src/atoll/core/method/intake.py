@@ -49,7 +49,7 @@ class Intake:
         for fate in fates_of(self.state, self.settings, member):
             self.out.notify([member.name])
             if fate.code != WANTED:  # it is refused, not just to be sent again
-                self.state.fragments[fate.fragment].refused = fate.sentence
+                self.state.fragments[fate.fragment].last_refusal = fate.sentence
 
     def receive(self, pseudo_gradient: PseudoGradient, defect: str, member: Member) -> bool:
         """Keep or drop an upload. Returns whether it is a new answer to the fragment's open round.
@@ -115,12 +115,12 @@ class Intake:
         took_s = self.state.now_s - fragment.called_s(pseudo_gradient.call)
         is_first_answer = (
             pseudo_gradient.id.incarnation == member.incarnation
-            and pseudo_gradient.call > member.answered[index]
+            and pseudo_gradient.call > member.last_answered_round[index]
         )
         if is_first_answer and took_s >= 0:  # it is negative if that round was never called
-            member.answered[index] = pseudo_gradient.call
-            if member.called_tokens[index] > 0:
-                member.arrive_s = smooth(member.arrive_s, took_s)
+            member.last_answered_round[index] = pseudo_gradient.call
+            if member.tokens_at_last_call[index] > 0:
+                member.call_to_arrival_s = smooth(member.call_to_arrival_s, took_s)
 
     def _why_unmergeable(
         self, pseudo_gradient: PseudoGradient, fragment: Fragment
@@ -141,10 +141,10 @@ class Intake:
         if self._why_unmergeable(pseudo_gradient, fragment) is None:
             # Remember the drop, so that a second upload of this pseudo-gradient is refused.
             member = self.state.roster.members[pseudo_gradient.id.learner]
-            member.dropped[fragment.number] = pseudo_gradient.id.number
+            member.last_dropped_number[fragment.number] = pseudo_gradient.id.number
             member.dropped_why[fragment.number] = reason
         if not fragment.has_merged(pseudo_gradient.id):
-            fragment.refused = reason.sentence  # for the run's status
+            fragment.last_refusal = reason.sentence
         self.out.add(fx.Discard(pseudo_gradient.id, pseudo_gradient.fragment, reason))
         self.out.notify([pseudo_gradient.id.learner])
 

@@ -166,11 +166,8 @@ class Workload(Protocol):
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
         """Update a site's unmerged work: one amount per fragment, in steps or tokens."""
 
-    def on_version(self, merge: Merge, spent_before: int, is_recovered: bool) -> None:
-        """A merge is on disk, or was replayed from the log (`is_recovered`).
-
-        `spent_before` is how much of the run's length was merged before it.
-        """
+    def on_version(self, merge: Merge, merged_length_before: int, is_recovered: bool) -> None:
+        """A merge is on disk, or was replayed from the log (`is_recovered`)."""
 
     def on_cosines(self, merge: Merge, cosines: Iterable[tuple[str, float]], out: Recorder) -> None:
         """A merge has measured the cosine similarity of each site's work with the others'."""
@@ -231,7 +228,7 @@ class MemberView(Protocol):
     tokens: int  # tokens in this life
     step_tokens: float  # tokens per step in its last merged work; 0 before that
     step_s: float  # how long a step takes; 0 if unknown
-    came_s: float  # when the site first joined; 0 if it was removed and has rejoined
+    first_joined_s: float  # 0 if the site was removed and has rejoined
     stepped_s: float  # when it last took a step, ended a pause or reconnected
     merged_s: float  # when its work was last merged, or it last became live
 
@@ -256,11 +253,11 @@ class RosterView(Protocol):
 
 
 class FragmentView(Protocol):
-    """A read-only view of one fragment (`Fragment` in `state.py`)."""
+    """A read-only view of one fragment (`Fragment` in `fragment.py`)."""
 
     version: int
-    spent: int  # how much of the run's length is merged into this fragment
-    leads: dict[str, float]  # see `Weighed`
+    merged_length: int  # how much of the run's length is merged into this fragment
+    data_lead_steps: dict[str, float]  # how far each dataset is ahead of its share
 
     @property
     def needed_steps(self) -> int: ...  # the most that the links needed for a recent round
@@ -271,17 +268,17 @@ class RunView(Protocol):
 
     now_s: float
     phase: str
-    proposed: str  # the next phase while it is being written to disk, or empty
+    proposed_phase: str  # the next phase while it is being written to disk, or empty
     outcome: Outcome | None
     new_site_s: float  # when the newest site joined, or training began if that was later
     incarnation: int  # the number of the newest life
-    trained: int  # tokens, merged or not
-    spent: int  # how much of the run's length is merged
+    trained_tokens: int  # merged or not
+    merged_length: int  # how much of the run's length is merged
     usual_step: UsualStep
     interval: SyncInterval
     is_new_model: bool  # the last merge treated the model as trained from scratch
     guests: dict[str, int]  # the tokens per step that each guest's invite allows, or 0
-    asking: dict[str, str]  # by site, the process whose new life isn't on disk yet
+    joining_processes: dict[str, str]  # by site, the process whose new life isn't on disk yet
     processes: dict[str, str]  # each site's most recent process
 
     @property

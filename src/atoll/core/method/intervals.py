@@ -65,16 +65,16 @@ def update(
     """
     if not settings.follows_links or not run.up_bytes:
         return False  # this run has a fixed sync interval
-    is_recent = state.now_s < state.fitted_s + UPDATE_EVERY_S
+    is_recent = state.now_s < state.interval_computed_s + UPDATE_EVERY_S
     if state.phase not in (INITIAL, TRAINING) or is_recent:
         return False
     step_s = quorum_step_s(state, settings)
     if not step_s:
         return False  # no site has reported a step time yet
-    state.fitted_s = state.now_s  # when the interval was last computed
+    state.interval_computed_s = state.now_s
     # A site with several processes occupies a buffer for two steps whenever it copies or installs a
     # fragment. Its buffers barely suffice for one call per step, so space calls a bit further.
-    state.serving_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
+    state.buffer_gap_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
     before = state.interval
     members = [member for member in state.roster.everybody() if _does_link_count(member, state)]
     # Case 1 in the module docstring: the download time of a site that hasn't joined yet.
@@ -83,7 +83,7 @@ def update(
         step_s=step_s,
         shortest_steps=settings.H,
         run_steps=_run_steps(members, workload, step_s),
-        merging_s=settings.P * median(state.merges_s),
+        merging_s=settings.P * median(state.recent_merge_compute_s),
         num_needed=len(members) if workload.needs_every_site() else settings.quorum,
         awaited_s=awaited_s,
         coding_sizes=run.coding_sizes,
@@ -93,13 +93,15 @@ def update(
     state.interval = interval_for(_links_of(members, state, settings, run), timing, before)
     _log_changes(state, settings, before, out)
     for fragment in state.fragments:  # case 3 in the module docstring
-        fragment.needed_intervals[-1] = max(fragment.needed_intervals[-1], state.interval.steps)
-    # Case 2: calls pause while `measuring` names a site, but not for longer than the whole run
+        fragment.recent_link_intervals[-1] = max(
+            fragment.recent_link_intervals[-1], state.interval.steps
+        )
+    # Case 2: calls pause while a site is being measured, but not for longer than the whole run
     # would take, counted from when the newest site joined.
     may_pause = state.now_s < state.new_site_s + timing.run_steps * step_s
-    state.measuring = []
+    state.sites_being_measured = []
     if may_pause:
-        state.measuring = [
+        state.sites_being_measured = [
             member.name for member in members if is_being_measured(member, state, settings)
         ]
     return _is_call_delayed(state)
@@ -118,7 +120,7 @@ def _are_links_awaited(state: MethodState) -> bool:
 def are_calls_paused(state: MethodState) -> bool:
     """Whether a call that is due is being delayed until a link has been measured."""
     is_waiting = state.phase == TRAINING and _is_call_delayed(state)
-    return is_waiting and bool(state.measuring) and _are_links_awaited(state)
+    return is_waiting and bool(state.sites_being_measured) and _are_links_awaited(state)
 
 
 def _has_several_processes(state: MethodState) -> bool:
@@ -160,7 +162,9 @@ def _does_link_count(member: Member, state: MethodState) -> bool:
     whole sync interval. It does during a brief outage: with short rounds meanwhile, the site would
     come back to more versions than its link can catch up with.
     """
-    is_gone = member.state == AWAY and state.now_s >= member.since_s + state.interval.duration_s
+    is_gone = (
+        member.state == AWAY and state.now_s >= member.gone_since_s + state.interval.duration_s
+    )
     return member.name not in state.guests and not is_gone and UNSENT not in member.report.troubles
 
 
@@ -182,7 +186,7 @@ def last_transfers_s(member: Member, run: RunSettings) -> float:
 
     The learner may have to download older versions before it can upload its last work.
     """
-    num_fragments = len(member.through)  # one entry for each fragment
+    num_fragments = len(member.merged_up_to_token)  # one entry for each fragment
     missed_rounds = member.report.backlog / num_fragments
     return 2 * (_download_s(member, run) * (1 + missed_rounds) + _upload_s(member, run))
 
@@ -248,12 +252,12 @@ def _log_changes(
     """Log a large change of the sync interval, a change of coding, and newly too slow links."""
     interval = state.interval
     steps = max(settings.H, interval.steps)
-    logged_steps = max(settings.H, state.told_interval)
+    logged_steps = max(settings.H, state.logged_interval_steps)
     is_catching_up = interval.link is not None and interval.link.is_catching_up
     is_temporary = interval.is_awaiting or is_catching_up
     has_changed_much = max(steps, logged_steps) >= LOGGED_CHANGE * min(steps, logged_steps)
     if (has_changed_much and not is_temporary) or interval.coding != before.coding:
-        state.told_interval = steps
+        state.logged_interval_steps = steps
         text = explanation(interval, settings.H) or f"a round takes {steps} steps again"
         out.note("sync_interval", text)
     for name, warning in link_warnings(state.interval).items():

@@ -5,7 +5,7 @@ it is admitted, it begins a *life*, which lasts until it leaves or is removed. T
 its *incarnation*, and a process without a life reports 0. The new life is first written to the
 run's log. Once it is on disk, `Members.begin_life` makes the learner a *member*.
 
-**Only one process can have a name.** If a second process (a `Rival`) asks for the name of a live
+**Only one process can have a name.** If a second process asks for the name of a live
 one, perhaps because two machines have the same host name, it is refused and told what to do. Once a
 process falls silent, its name goes to the newest process that asks for it, and the old process
 can't come back.
@@ -32,7 +32,7 @@ from atoll.core.method.members import Members
 from atoll.core.method.phases import Phases
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
-from atoll.core.method.state import Rival
+from atoll.core.method.state import RefusedProcess
 from atoll.core.reasons import (
     LIFE_OVER,
     NO_LENGTH_YET,
@@ -112,7 +112,7 @@ class JoinRequests:
             return
         if member is not None and self._refuse_if_name_taken(member, report):
             return
-        is_being_admitted = self.state.asking.get(report.learner) == report.process
+        is_being_admitted = self.state.joining_processes.get(report.learner) == report.process
         if is_being_admitted:
             return  # its new life is being written to disk, and it asks again every beat
         self._admit(report)
@@ -128,7 +128,7 @@ class JoinRequests:
                 self._reject(report, reason)
             case dict() as job_fields:
                 state.incarnation += 1
-                state.asking[name] = report.process
+                state.joining_processes[name] = report.process
                 fields = {
                     "learner": name,
                     "process": report.process,
@@ -181,16 +181,16 @@ class JoinRequests:
         state, beat_s = self.state, self.settings.beat_s
         if member.state == AWAY:
             return False
-        rival = state.rivals.get(member.name)
-        if rival is None or rival.process != report.process:
-            rival = Rival(report.process, asked_s=state.now_s)
-            state.rivals[member.name] = rival
-        is_alive = member.heard_s >= rival.asked_s + beat_s
-        is_overdue = state.now_s > rival.asked_s + MAX_SILENT_BEATS * beat_s
+        claimant = state.name_claimants.get(member.name)
+        if claimant is None or claimant.process != report.process:
+            claimant = RefusedProcess(report.process, asked_s=state.now_s)
+            state.name_claimants[member.name] = claimant
+        is_alive = member.heard_s >= claimant.asked_s + beat_s
+        is_overdue = state.now_s > claimant.asked_s + MAX_SILENT_BEATS * beat_s
         if not is_alive and is_overdue:
             return False
         if is_alive:
-            rival.refused_s = state.now_s  # so that the run's status warns about the dispute
+            claimant.refused_s = state.now_s  # so that the run's status warns about the dispute
         reason = Reason(DISPUTED, sentence(DISPUTED, [member.name]))
         self._members.tell_refused(
             member.name, report.process, report.incarnation, reason, final=is_alive
@@ -228,7 +228,7 @@ class JoinRequests:
         remember(
             state.from_newer_copy,
             name,
-            Rival(report.process, asked_s=state.now_s, refused_s=state.now_s),
+            RefusedProcess(report.process, asked_s=state.now_s, refused_s=state.now_s),
         )
         reason = Reason(OLD_COPY, sentence(OLD_COPY, [name]))
         self._members.tell_refused(name, report.process, report.incarnation, reason, final=False)

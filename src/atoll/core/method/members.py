@@ -128,7 +128,7 @@ class Members:
             self._rounds.merge_work_of([old.name])
             # Its data counts as trained, although those merges are only ordered so far.
             self._workload.finish_data(old, with_ordered=True, out=self.out)
-        self.state.rivals.pop(old.name, None)  # forget any process that was refused this name
+        self.state.name_claimants.pop(old.name, None)
         reason = self._clean_up_life(old, REPLACED, f"process {process} joined under its name")
         self.tell_refused(old.name, old.process, old.incarnation, reason)
         self.out.add(fx.Close(old.name, old.process, reason))
@@ -214,10 +214,10 @@ class Members:
             # deadlines by the length of that outage.
             self._workload.on_reconnect()
             members = self.state.roster.members.values()
-            outage_s = self.state.now_s - max(other.since_s for other in members)
+            outage_s = self.state.now_s - max(other.gone_since_s for other in members)
             for other in members:
                 if other.state == AWAY:
-                    self._start_timeout(other, other.since_s + outage_s)
+                    self._start_timeout(other, other.gone_since_s + outage_s)
         self.state.roster.connect(member, self.state.now_s, self.settings)
         return True
 
@@ -233,8 +233,8 @@ class Members:
         """Have `end_lives` check this member `max_away_s` after `since_s`. If it is away then, its
         life ends. If it has left, its data is freed.
         """
-        member.since_s = since_s
-        end_s = member.since_s + self.run.max_away_s
+        member.gone_since_s = since_s
+        end_s = member.gone_since_s + self.run.max_away_s
         heapq.heappush(self.state.life_ends, (end_s, member.incarnation, member.name))
 
     def disconnected(self, event: ev.Disconnected) -> None:
@@ -289,7 +289,7 @@ class Members:
         """
         code = LEFT if member.has_stopped else LOST
         member.report = replace(member.report, is_done=False)  # it hasn't said that it is done
-        self._depart(member, code, why, member.since_s, missing_why=LOST_LINK)
+        self._depart(member, code, why, member.gone_since_s, missing_why=LOST_LINK)
         if code == LEFT:
             self._start_timeout(member, self.state.now_s)
             self.release_settled()
@@ -330,7 +330,7 @@ class Members:
             self.out.refuse(name, "still_here", text)
             return
         if member is not None:
-            self._depart(member, LOST, RETIRED, member.since_s, missing_why=RETIRED)
+            self._depart(member, LOST, RETIRED, member.gone_since_s, missing_why=RETIRED)
         self._workload.on_command(event, was_member=member is not None, out=self.out)
 
     def gave_up(self, event: ev.GaveUp) -> None:
@@ -379,7 +379,7 @@ class Members:
             member = state.roster.members.get(name)
             if member is None or member.incarnation != incarnation:
                 continue
-            if state.now_s < member.since_s + max_away_s:
+            if state.now_s < member.gone_since_s + max_away_s:
                 continue  # it came back and went away again, so it has a later heap entry
             if member.state == LEFT:
                 # Its remaining work is still waiting for a merge, but others may have its data now.
@@ -392,11 +392,11 @@ class Members:
     def restarted(self) -> None:
         """After a syncer restart, mark all members as away, each with the full `max_away_s`."""
         self.state.life_ends.clear()
-        self.state.asking.clear()  # processes whose admission wasn't on disk yet will ask again
+        self.state.joining_processes.clear()  # those processes will ask again
         for member in self.state.roster.members.values():
             # A life's age limits how many steps it may claim. We don't know how long the syncer was
             # down, so make it infinitely old.
-            member.began_s = -NEVER
+            member.life_began_s = -NEVER
             if member.state != LEFT:
                 self.state.roster.disconnect(member)
             member.was_away = True

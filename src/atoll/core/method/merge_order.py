@@ -47,14 +47,14 @@ def merge_order(
         weighed = Weighed(with_room_left(terms, weight_to_come), leads=())
 
     merged_tokens = fragment.merged_tokens
-    spent = fragment.spent  # how much of the run's length is merged into this fragment
+    merged_length = fragment.merged_length
     credited = []
     for term in weighed.terms:
         member = state.roster.members[term.learner]
         # Bad work is only detected during the merge, after its tokens have been counted. To make up
         # for that, the learner's next pseudo-gradient isn't counted. Otherwise one broken or lying
         # learner out of eight would use up an eighth of the run's length.
-        if member.outliers:  # its previous pseudo-gradient disagreed with the others' work
+        if member.outliers_in_a_row:  # its previous pseudo-gradient disagreed with the others' work
             credited.append(replace(term, credit=Credit(seat=0, work=0.0)))
             continue
         num_tokens = _tokens_to_count(state, member, capped[member.name])
@@ -63,7 +63,7 @@ def merge_order(
         credit = None  # the work of guests (untrusted learners) doesn't shorten the run
         if state.joined_as_trusted(member.name) and member.name not in state.guests:
             credit = workload.credit(term, num_tokens)
-            spent = capped_sum(spent, round(credit.work))
+            merged_length = capped_sum(merged_length, round(credit.work))
         credited.append(replace(term, credit=credit))
 
     return Merge(
@@ -73,7 +73,7 @@ def merge_order(
         terms=tuple(credited),
         merged_tokens=merged_tokens,
         reason=reason,
-        spent=spent,
+        spent=merged_length,
         leads=weighed.leads,
         coding=state.interval.down_coding,
     )

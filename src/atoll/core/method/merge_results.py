@@ -47,7 +47,9 @@ class MergeResults:
         fragment = self.state.fragments[merge.fragment]
         # `merge_s` is the time since the round closed, and `merges_s` only the computing times.
         self.state.merge_s = smooth(self.state.merge_s, self.state.now_s - fragment.closed_s)
-        self.state.merges_s = [*self.state.merges_s, event.took_s][-MERGES_REMEMBERED:]
+        self.state.recent_merge_compute_s = [*self.state.recent_merge_compute_s, event.took_s][
+            -MERGES_REMEMBERED:
+        ]
         self.state.is_new_model = event.is_new_model
         fragment.merge = None
         fragment.retry_pause_s, fragment.retry_at_s = 0.0, NEVER

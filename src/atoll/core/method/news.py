@@ -3,9 +3,9 @@
 That message is called `News`. It announces new versions of the model's fragments, and *calls*,
 which are requests to upload a fragment's pseudo-gradient. Messages may be lost, but the syncer
 keeps no copies to resend. Instead it numbers its messages, and stamps each changed fragment with
-the number of the first message that includes the change (`Fragment.changed`). A learner reports the
-last number that it heard, and gets every fragment with a higher stamp. An example with two
-fragments and learner b, which has heard message 7:
+the number of the first message that includes the change (`Fragment.changed_in_news`). A learner
+reports the last number that it heard, and gets every fragment with a higher stamp. An example with
+two fragments and learner b, which has heard message 7:
 
     what happens                        message   contains
     version 4 of fragment 0 is out            8   version 4 of fragment 0
@@ -51,7 +51,7 @@ def news_for(
     state: MethodState, settings: ProtocolSettings, workload: Workload, member: Member
 ) -> msg.News:
     """Everything that this learner hasn't heard yet."""
-    heard = member.heard(state.epoch)
+    heard = member.last_news_received(state.epoch)
     fates = fates_of(state, settings, member)
     # If a pseudo-gradient was refused, its round may still want another one: repeat the call.
     to_repeat = {fate.fragment for fate in fates}
@@ -60,12 +60,13 @@ def news_for(
     fragments = [
         _fragment_news(state, fragment, member, settings)
         for fragment in state.fragments
-        if fragment.version >= 0 and (fragment.changed > heard or fragment.number in to_repeat)
+        if fragment.version >= 0
+        and (fragment.changed_in_news > heard or fragment.number in to_repeat)
     ]
     warning = member.warning or link_warnings(state.interval).get(member.name, "")
     return msg.News(
         epoch=state.epoch,
-        number=state.number,
+        number=state.next_news_number,
         learner=member.name,
         process=member.process,
         incarnation=member.incarnation,
@@ -88,7 +89,7 @@ def refusal_for(
     """The message that tells a process why it can't take part. If `final`, it should give up."""
     return msg.News(
         epoch=state.epoch,
-        number=state.number,
+        number=state.next_news_number,
         learner=name,
         process=process,
         incarnation=incarnation,
@@ -105,14 +106,15 @@ def _fragment_news(
 ) -> msg.FragmentNews:
     """A fragment's newest version, the learner's last merged work in it, and any open call."""
     merged_number, merged_in = 0, -1  # nothing is merged since the learner last joined
-    last_merged = fragment.marks.get(member.name)
+    last_merged = fragment.last_merged.get(member.name)
     if last_merged is not None and last_merged.incarnation == member.incarnation:
         merged_number, merged_in = last_merged.number, last_merged.version
 
     # `call` is the number of the calling round, and `tau` is how many steps that round may take.
     round = fragment.round
     if round and (round.awaits(member.name) or guests.is_called(state, fragment, member)):
-        call, tau = round.number, min(round.tau, settings.H)  # learners refuse a tau above H
+        call = round.number
+        tau = min(round.steps_to_install, settings.H)  # learners refuse a tau above H
     elif ending.is_called(fragment, member):  # the run is ending, and wants the last work
         call, tau = fragment.round_number, settings.H
     else:

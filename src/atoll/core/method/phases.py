@@ -59,7 +59,7 @@ class Phases:
         state = self.state
         self._workload.update_progress(self.out)
         self._reopen_if_resumed()
-        if state.proposed or state.phase == ENDED:
+        if state.proposed_phase or state.phase == ENDED:
             return
         if state.phase in (INITIAL, TRAINING) and state.stop is None:
             state.stop = self._why_stop()
@@ -100,11 +100,10 @@ class Phases:
         state = self.state
         assert state.stop is not None, "a run only ends for a reason"
         # Only train again if the previous such attempt got something merged, or it would never end.
-        merged_now, merged_at_last_retry = state.spent, state.retried_at  # in tokens or steps
-        has_progressed = merged_now > merged_at_last_retry
+        has_progressed = state.merged_length > state.merged_length_at_retry
         ending = self._workload.judge(state.stop, may_retry=has_progressed)
         if ending is None:
-            state.retried_at = merged_now
+            state.merged_length_at_retry = state.merged_length
             self.reopen("work was lost at the end of the run, so the sites make up for it")
             return
         phase = SUSPENDED if ending.outcome == "suspended" else ENDED
@@ -113,7 +112,7 @@ class Phases:
     def _propose(self, phase: str, why: str, wait: bool = True, **facts: str) -> None:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
         assert phase in NEXT_PHASES[self.state.phase], f"{self.state.phase} leads to no {phase}"
-        self.state.proposed = phase
+        self.state.proposed_phase = phase
         fields = {"phase": phase, "why": why, "budget": str(self._workload.length())}
         if self.state.phase == INITIAL:
             fields["initialiser"] = self.state.initialiser
@@ -161,8 +160,8 @@ class Phases:
     def _reopen_if_resumed(self) -> None:
         """Go back to training after `resume`, once no other phase is being written to disk."""
         state = self.state
-        if state.is_resumed and not state.proposed and state.phase in (FINISHING, SUSPENDED):
-            state.retried_at = -1  # allow a new attempt to make up for lost work (see `_end`)
+        if state.is_resumed and not state.proposed_phase and state.phase in (FINISHING, SUSPENDED):
+            state.merged_length_at_retry = -1  # allow another retry (see `_end`)
             self.reopen("its sites were started again")
 
     def reopen(self, why: str) -> None:
@@ -180,7 +179,7 @@ class Phases:
         raised.
         """
         state = self.state
-        state.proposed = ""
+        state.proposed_phase = ""
         self.initialisers.release()
         state.initialiser = ""
         state.restarted_s = state.now_s
@@ -191,8 +190,8 @@ class Phases:
                 ending = self._workload.judge(state.stop, may_retry=False)
                 if ending is not None:
                     state.outcome = ending.outcome
-        # `run.budget` is the syncer's setting, and `state.budget` the length when the phase began.
-        is_longer = self.run.budget > 0 and self._workload.length() > state.budget
+        has_length_setting = self.run.budget > 0
+        is_longer = has_length_setting and self._workload.length() > state.length_at_phase_start
         if state.phase in (FINISHING, ENDED) and is_longer:
             new_budget = f"{self.run.budget:,} {self.run.unit}"
             self.reopen(f"the budget was raised to {new_budget}")

@@ -5,7 +5,11 @@ pseudo-gradients. When it closes, the pseudo-gradients that have arrived are mer
 early, slow learners are left out. If it closes late, the fast ones train for longer on an outdated
 version.
 
-**A round closes** as soon as one of these is true:
+    call         K have answered   quorum         the grace ends         deadline
+    |------------|-----------------|--------------|----------------------|---> time
+    `called_s`   `min_answers_s`   `quorum_s`     `quorum_s + grace_s`   `deadline_s`
+
+**A round closes** (`closes_at_s`) as soon as one of these is true:
 
 1. K learners (the fewest that a merge needs) have answered, and no other is waited for. Learners
    with no work in any recent version aren't waited for, or a learner that never sends anything
@@ -14,7 +18,7 @@ version.
    of the expected tokens. K is 1 by default, so without the token requirement one fast learner
    would close every round alone.
 3. K learners have answered, but with less than half of the tokens, and `longest_grace_s` has
-   passed. Such a round is *thin*.
+   passed.
 4. The deadline has passed, and every learner has taken enough steps to be able to answer. With the
    pseudo-gradients of K learners the round is merged. With fewer it is *abandoned*, and its
    pseudo-gradients wait for the next round. Without a deadline, a learner that hangs could block
@@ -38,8 +42,8 @@ from atoll.core.ids import PseudoGradient
 from atoll.core.method.roster import Member
 from atoll.core.reasons import Reason
 
-THIN = "thin"
-"""The reason code for a round that is merged without having reached its quorum."""
+MERGED_WITHOUT_QUORUM = "thin"
+"""The reason code for a round that ran out of time before its quorum, but could be merged."""
 ABANDONED = "abandoned"
 """The reason code for a round that ends without a merge."""
 
@@ -51,12 +55,13 @@ class Round:
     number: int
     called_s: float
     deadline_s: float
+    """When the round stops waiting, however few have answered. Most rounds close much earlier."""
     grace_s: float
     """How long to wait for the remaining learners once the quorum is reached."""
     longest_grace_s: float
     """How long to wait for a quorum once K learners have answered."""
-    tau: int = 1
-    """How many steps learners should allow from the call until they install the new version."""
+    steps_to_install: int = 1
+    """The paper's tau: the steps to allow from the call until the new version is installed."""
     expected: dict[str, int] = field(default_factory=dict)
     """For each called learner, the tokens that it has trained since the previous call."""
     arrived: dict[str, PseudoGradient] = field(default_factory=dict)
@@ -66,19 +71,19 @@ class Round:
     """The sum of `expected` over the learners that have answered or are missing."""
     arrived_tokens: int = 0
     """The sum of `expected` over the learners that have answered."""
-    needed: int = 1
+    num_needed: int = 1
     """How many learners must answer: K, or fewer if the run may degrade."""
-    enough_s: float = NEVER
-    """When `needed` learners had answered; `NEVER` until then."""
+    min_answers_s: float = NEVER
+    """When `num_needed` learners had answered; `NEVER` until then."""
     quorum_s: float = NEVER
     """When the learners that had answered also had enough of the tokens; `NEVER` until then."""
     called_steps: dict[str, int] = field(default_factory=dict)
     """The step at which each learner was called."""
 
     @property
-    def has_enough(self) -> bool:
+    def has_min_answers(self) -> bool:
         """Whether as many learners have answered as a merge needs."""
-        return self.enough_s < NEVER
+        return self.min_answers_s < NEVER
 
     @property
     def has_quorum(self) -> bool:
@@ -123,29 +128,29 @@ class Round:
         self.arrived_tokens = total(self.expected[name] for name in self.arrived)
         self.expected_tokens = self.arrived_tokens + total(self.missing.values())
 
-    def update_quorum(self, needed: int, min_share: float, now_s: float) -> None:
-        """Update `enough_s` and `quorum_s`. A quorum needs `min_share` of the expected tokens."""
-        self.needed = needed
-        are_enough = len(self.arrived) >= needed
-        is_quorum = are_enough and self.arrived_tokens >= min_share * self.expected_tokens
-        self.enough_s = min(self.enough_s, now_s) if are_enough else NEVER
+    def update_quorum(self, num_needed: int, min_share: float, now_s: float) -> None:
+        """Update `min_answers_s`, and `quorum_s`, which also needs `min_share` of the tokens."""
+        self.num_needed = num_needed
+        has_min_answers = len(self.arrived) >= num_needed
+        is_quorum = has_min_answers and self.arrived_tokens >= min_share * self.expected_tokens
+        self.min_answers_s = min(self.min_answers_s, now_s) if has_min_answers else NEVER
         self.quorum_s = min(self.quorum_s, now_s) if is_quorum else NEVER
 
-    def over_s(self) -> float:
+    def closes_at_s(self) -> float:
         """When the round will close if nothing changes; 0 means immediately."""
-        if not self.has_enough:
+        if not self.has_min_answers:
             return self.deadline_s
         if not self.missing:
             return 0.0
         if self.has_quorum:
             return min(self.quorum_s + self.grace_s, self.deadline_s)
-        return min(self.enough_s + self.longest_grace_s, self.deadline_s)
+        return min(self.min_answers_s + self.longest_grace_s, self.deadline_s)
 
     def why(self, now_s: float) -> Reason:
         """What the round is waiting for, or why it is closing."""
-        num_arrived, is_over = len(self.arrived), now_s >= self.over_s()
-        if not self.has_enough:
-            text = f"{num_arrived} of {self.needed} required sites have sent their work"
+        num_arrived, is_over = len(self.arrived), now_s >= self.closes_at_s()
+        if not self.has_min_answers:
+            text = f"{num_arrived} of {self.num_needed} required sites have sent their work"
             if is_over:
                 return Reason(ABANDONED, f"a round ended without a merge: {text}")
             return Reason("below_quorum", text)
@@ -153,7 +158,7 @@ class Round:
             return Reason("all_in", f"all {num_arrived} sites have sent their work")
         sent = f"{num_arrived} of {len(self.expected)} sites have sent their work"
         if is_over:
-            code = "grace_over" if self.has_quorum else THIN
+            code = "grace_over" if self.has_quorum else MERGED_WITHOUT_QUORUM
             return Reason(code, f"{sent}, and the others ran out of time")
         if not self.has_quorum:
             return Reason("share", f"{sent}, with less than half of the tokens")

@@ -47,8 +47,8 @@ def _begin_life(state: MethodState, fields: dict[str, str], settings: ProtocolSe
     name, process = fields["learner"], fields["process"]
     incarnation = int(fields["incarnation"])
     state.incarnation = max(state.incarnation, incarnation)
-    if state.asking.get(name) == process:
-        del state.asking[name]
+    if state.joining_processes.get(name) == process:
+        del state.joining_processes[name]
     old = state.roster.members.get(name)
     if old is not None and old.incarnation > incarnation:  # a newer life has begun already
         remember(state.replaced, process_key(name, process), incarnation)
@@ -59,13 +59,13 @@ def _begin_life(state: MethodState, fields: dict[str, str], settings: ProtocolSe
     state.stopped_why = state.stopped_problem = ""
 
     member = new_member(name, process, incarnation, settings.P)
-    member.began_s = state.now_s
+    member.life_began_s = state.now_s
     if old is not None:
         state.forget(old)
-        member.came_s = old.came_s
+        member.first_joined_s = old.first_joined_s
     previous_process = state.processes.get(name)
     if previous_process is None:  # the run has never seen this site
-        member.came_s = state.new_site_s = state.now_s
+        member.first_joined_s = state.new_site_s = state.now_s
     elif previous_process != process:  # the site was restarted: its old process can't rejoin
         remember(state.replaced, process_key(name, previous_process), incarnation)
     remember(state.processes, name, process)
@@ -84,7 +84,7 @@ def _end_life(state: MethodState, fields: dict[str, str]) -> None:
     member = state.roster.current(fields["learner"], int(fields["incarnation"]))
     if member is None:
         return
-    state.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
+    state.update_trained_tokens(member, int(fields["tokens"]), int(fields["step"]))
     if fields["code"] == LEFT:
         member.state = LEFT
         member.connected = False
@@ -103,14 +103,14 @@ def _set_phase(state: MethodState, fields: dict[str, str]) -> None:
         digest = digest_of_weights(fragment.digest for fragment in state.fragments)
         state.initial_digest = digest if fields["phase"] == TRAINING else ""
     state.phase, state.why = fields["phase"], fields["why"]
-    state.budget = int(fields["budget"])
+    state.length_at_phase_start = int(fields["budget"])
     state.outcome = cast(Outcome | None, fields.get("outcome"))
     if "cause" in fields:
         state.stop = Stop(cast(Cause, fields["cause"]), state.why)
     if state.phase == FINISHING:
         state.finishing_s = state.now_s
-    if state.proposed == state.phase:
-        state.proposed = ""
+    if state.proposed_phase == state.phase:
+        state.proposed_phase = ""
     if is_reopened:
         state.stop = None
         state.is_resumed = False

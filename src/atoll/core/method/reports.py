@@ -71,7 +71,7 @@ class Reports:
         if has_stepped:
             self._count_steps(member)
         elif member.has_stopped:  # the tokens of its last step may be reported after that step
-            self.state.count_tokens(member, report.tokens, report.step)
+            self.state.update_trained_tokens(member, report.tokens, report.step)
 
         is_busy_changed = self._update_busy(member)
         has_new_state = is_busy_changed or is_back
@@ -89,7 +89,7 @@ class Reports:
     ) -> None:
         """Handle a report that a newer one has overtaken. It can still end a member's absence."""
         if member.has_stopped:
-            self.state.count_tokens(member, report.tokens, report.step)
+            self.state.update_trained_tokens(member, report.tokens, report.step)
         if is_back:
             self._rounds.presence_changed(member)
         self._advance_rounds(member, has_stepped=False, has_new_state=is_back)
@@ -99,7 +99,7 @@ class Reports:
     def _count_steps(self, member: Member) -> None:
         """Store the step and token counts from a learner's newest report."""
         report, num_steps = member.report, member.report.step - member.step
-        self.state.count_tokens(member, report.tokens, report.step)
+        self.state.update_trained_tokens(member, report.tokens, report.step)
         member.step = report.step
         member.step_s = report.step_s
         member.stepped_s = self.state.now_s
@@ -129,9 +129,8 @@ class Reports:
         That is needed if it hasn't acknowledged the last message, or if it has taken a step and
         needs the run's progress for its learning rate. It happens at most once per `beat_s`.
         """
-        last_received, last_sent = member.heard(self.state.epoch), member.told  # message numbers
-        is_unacknowledged = last_received < last_sent
-        is_beat_over = self.state.now_s >= member.told_s + self.settings.beat_s
+        is_unacknowledged = member.last_news_received(self.state.epoch) < member.last_news_number
+        is_beat_over = self.state.now_s >= member.last_news_s + self.settings.beat_s
         return (is_unacknowledged or has_stepped) and is_beat_over
 
     def _act_on_report(self, member: Member, has_stepped: bool) -> None:

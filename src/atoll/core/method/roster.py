@@ -33,8 +33,8 @@ class Member:
     A learner that rejoins gets a new `Member`, and counts its steps and tokens from 0. Lists are
     indexed by fragment. Snapshots store these fields by name.
 
-    `step_s` and `arrive_s` are durations. The other fields that end in `_s` are points in time on
-    the syncer's clock. To *call* a fragment is to ask the learners for a pseudo-gradient of it.
+    `step_s` and `call_to_arrival_s` are durations. The other fields that end in `_s` are points in
+    time on the syncer's clock. To *call* a fragment is to ask the learners for pseudo-gradients.
     """
 
     name: str
@@ -42,21 +42,21 @@ class Member:
     """The ID of the process that has joined under this name."""
     incarnation: int
     """The number of this life. It is unique in the run."""
-    through: list[int]
+    merged_up_to_token: list[int]
     """For each fragment, the learner's token count up to which its work is merged."""
-    called_tokens: list[int]
+    tokens_at_last_call: list[int]
     """For each fragment, the learner's token count at the fragment's last call."""
-    answered: list[int]
+    last_answered_round: list[int]
     """For each fragment, the number of the last round that the learner answered."""
-    dropped: list[int]
+    last_dropped_number: list[int]
     """For each fragment, the number of the newest valid pseudo-gradient that the syncer dropped."""
     report: LearnerReport
     """The learner's newest report."""
     dropped_why: dict[int, Reason] = field(default_factory=dict)
-    """For each fragment, why the pseudo-gradient in `dropped` was dropped."""
-    told: int = 0
+    """For each fragment, why the pseudo-gradient in `last_dropped_number` was dropped."""
+    last_news_number: int = 0
     """The number of the last `News` message sent to the learner."""
-    told_s: float = 0.0
+    last_news_s: float = 0.0
     """When that message was sent."""
     state: str = AWAY
     """`LIVE`, `BUSY`, `AWAY` or `LEFT`."""
@@ -74,30 +74,30 @@ class Member:
     """When it last took a step, ended a pause or reconnected."""
     alive_s: float = 0.0
     """When its loop last showed activity other than a step, such as a forward pass."""
-    due_s: float = NEVER
+    next_check_s: float = NEVER
     """The time of its current entry in `Roster.heap`."""
-    since_s: float = 0.0
+    gone_since_s: float = 0.0
     """When it went away or left. It remains a member for up to `max_away_s` from then."""
-    came_s: float = 0.0
+    first_joined_s: float = 0.0
     """When the site first joined the run; 0 if it has been removed and has rejoined since."""
     merged_s: float = 0.0
     """When its work was last merged or when it last became live, whichever is later."""
     warning: str = ""
     """A warning about its work, to be shown at its site."""
-    outliers: int = 0
+    outliers_in_a_row: int = 0
     """How many of its latest pseudo-gradients in a row disagreed with the others' work."""
     was_away: bool = False
     """Whether it has been away in this life, so that a reconnect is worth logging."""
-    began_s: float = -NEVER
+    life_began_s: float = -NEVER
     """When this life began, which limits how many steps it may claim. Minus infinity after a syncer
     restart, so that there is no limit."""
     step_tokens: float = 0.0
     """Tokens per step in its last merged pseudo-gradient; 0 before the first."""
-    arrive_s: float = 0.0
-    """Smoothed time from a call to the arrival of its pseudo-gradient."""
-    merged_tokens: int = 0
+    call_to_arrival_s: float = 0.0
+    """Smoothed time from a call to the arrival of its pseudo-gradient; 0 while unknown."""
+    tokens_in_all_merges: int = 0
     """The tokens of its merged pseudo-gradients, added up over all fragments."""
-    through_steps: dict[int, int] = field(default_factory=dict)
+    merged_up_to_step: dict[int, int] = field(default_factory=dict)
     """For each fragment, the learner's step up to which its work is merged."""
 
     @property
@@ -115,7 +115,7 @@ class Member:
         """Its training speed. Only valid once it has reported a step and a step time."""
         return self.tokens / self.step / self.step_s
 
-    def heard(self, epoch: int) -> int:
+    def last_news_received(self, epoch: int) -> int:
         """The number of the last `News` that the learner received since the syncer's last start.
 
         `epoch` is the number of that start. With 0, the learner is sent everything.
@@ -130,10 +130,10 @@ def new_member(name: str, process: str, incarnation: int, num_fragments: int) ->
         name,
         process,
         incarnation,
-        through=[*zeros],
-        called_tokens=[*zeros],
-        answered=[*zeros],
-        dropped=[*zeros],
+        merged_up_to_token=[*zeros],
+        tokens_at_last_call=[*zeros],
+        last_answered_round=[*zeros],
+        last_dropped_number=[*zeros],
         report=LearnerReport(name, process, layout="", number=0),  # until its first report
     )
 
@@ -213,9 +213,9 @@ class Roster:
         while self.heap and self.heap[0][0] <= now_s:
             at_s, name = heapq.heappop(self.heap)
             member = self.members.get(name)
-            if member is None or member.due_s != at_s:
+            if member is None or member.next_check_s != at_s:
                 continue  # there is a newer entry for this learner
-            member.due_s = NEVER
+            member.next_check_s = NEVER
             if member.state in (AWAY, LEFT):
                 continue
             if now_s >= member.heard_s + settings.silence_s:
@@ -251,8 +251,8 @@ class Roster:
         due_s = member.heard_s + settings.silence_s
         if member.state == LIVE:
             due_s = min(due_s, member.stepped_s + _busy_after_s(member, settings))
-        if due_s != member.due_s:
-            member.due_s = due_s
+        if due_s != member.next_check_s:
+            member.next_check_s = due_s
             heapq.heappush(self.heap, (due_s, member.name))
 
 

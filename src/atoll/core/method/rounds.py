@@ -9,6 +9,15 @@ of the others:
     a round is open  until enough learners have answered, or time runs out  `_close_if_over`
     merging          until the new version is on disk, and is published     `merge_results.py`
 
+An open round (`quorum.py`) goes through these moments:
+
+    call       the live learners are asked
+    K answers  a merge is possible now                                    `has_min_answers`
+    quorum     those that answered also have half of the expected tokens  `has_quorum`
+    grace      the round waits a little longer for the others             `grace_s`
+    merge      when all have answered, or the grace is over               `closes_at_s()`
+    abandon    instead, if fewer than K have sent work by the deadline    `deadline_s`
+
 No tensors are handled here. A closed round becomes a `Merge` effect (`merge_order.py`), which the
 syncer's driver carries out and answers with a `Merged` event.
 
@@ -22,7 +31,7 @@ K is `settings.quorum`. With `on_quorum_loss = "degrade"`, fewer do while fewer 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from atoll.core.arithmetic import smooth
 from atoll.core.events import NEVER
@@ -33,10 +42,10 @@ from atoll.core.method.intake import Intake
 from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
 from atoll.core.method.merge_order import merge_order
-from atoll.core.method.quorum import ABANDONED, THIN, Round
+from atoll.core.method.quorum import ABANDONED, MERGED_WITHOUT_QUORUM, Round
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
-from atoll.core.method.weights import usual_step
+from atoll.core.method.weights import median_step
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, LIVE, TRAINING
@@ -53,7 +62,7 @@ a pseudo-gradient may be a round late.
 ROUNDS_PER_START = 2**20
 """How many round numbers are set aside for each start of the syncer (`MethodState.epoch`)."""
 SENDERS_LEFT = Reason("early", "the sites that sent it have left")
-EXPIRED = Reason(THIN, "the round ran out of time, and only has late work")
+EXPIRED = Reason(MERGED_WITHOUT_QUORUM, "the round ran out of time, and only has late work")
 
 
 def _is_waited_for(fragment: Fragment, member: Member) -> bool:
@@ -63,7 +72,7 @@ def _is_waited_for(fragment: Fragment, member: Member) -> bool:
     merged once, as a fallback. Otherwise a site that keeps crashing and restarting would delay
     every round.
     """
-    calls_since_joining = [at_s for _, at_s in fragment.calls if at_s > member.came_s]
+    calls_since_joining = [at_s for _, at_s in fragment.calls if at_s > member.first_joined_s]
     is_new = len(calls_since_joining) <= RECENT_VERSIONS
     return is_new or fragment.has_recent_work_of(member.name)
 
@@ -95,7 +104,7 @@ class Rounds:
 
         The learners in `names` get a message at the end of the current event.
         """
-        fragment.changed = self.state.number  # the number of the next message (`news.py`)
+        fragment.changed_in_news = self.state.next_news_number
         self.out.notify(names)
 
     # ------------------------------------------------------------ due, and called
@@ -120,17 +129,19 @@ class Rounds:
     def _call(self, fragment: Fragment) -> None:
         """Open a round of this fragment, and notify the live learners."""
         state = self.state
-        state.usual_step = usual_step(state.trusted_live())
+        # Learners' claims about their tokens and steps are checked against a typical step.
+        state.usual_step = median_step(state.trusted_live())
         self.note_call(fragment)
-        # Begin a new entry in the fragment's history of the sync intervals that the links needed.
-        intervals = [*fragment.needed_intervals, state.interval.steps]
-        fragment.needed_intervals = intervals[-INTERVALS_REMEMBERED:]
+        # Remember how many steps the network links now need between two calls of a fragment.
+        link_interval_steps = state.interval.steps
+        intervals = [*fragment.recent_link_intervals, link_interval_steps]
+        fragment.recent_link_intervals = intervals[-INTERVALS_REMEMBERED:]
         fragment.round = round = timing.new_round(state, self.settings, fragment.round_number)
         for member in state.trusted_live():
             self._expect(round, fragment.number, member)
         self._recount_round(fragment)
-        sync_interval = timing.interval_steps(self.settings, fragment, round.tau)
-        state.schedule.called(fragment.number, sync_interval)
+        steps_until_due = timing.steps_until_due(self.settings, fragment, round.steps_to_install)
+        state.schedule.called(fragment.number, steps_until_due)
         self.mark_changed(fragment, state.roster.names(LIVE))  # their news has the call
 
     def note_call(self, fragment: Fragment) -> None:
@@ -143,16 +154,15 @@ class Rounds:
         """Add a learner to a round, and expect the tokens it has trained since the last call."""
         # Expect at least 1. Before the first reports every count is 0, and a single pseudo-gradient
         # would complete the quorum.
-        tokens_since_last_call = member.tokens - member.called_tokens[fragment_number]
+        tokens_since_last_call = member.tokens - member.tokens_at_last_call[fragment_number]
         round.expected[member.name] = max(1, tokens_since_last_call)
         round.called_steps[member.name] = member.step
-        member.called_tokens[fragment_number] = member.tokens
+        member.tokens_at_last_call[fragment_number] = member.tokens
 
     def _num_needed(self) -> int:
         """How many learners a merge needs: K, or only the live ones if the run may degrade."""
         if self.settings.on_quorum_loss == "degrade":
-            num_trusted_live = self.state.schedule.num_counted
-            return max(1, min(self.settings.quorum, num_trusted_live))
+            return max(1, min(self.settings.quorum, self.state.schedule.num_trusted_live))
         return self.settings.quorum
 
     # ------------------------------------------------------------ who is there
@@ -161,7 +171,7 @@ class Rounds:
         """Update the schedule and the open rounds after a member's state has changed."""
         is_trusted_live = member.state == LIVE and member.name not in self.state.guests
         # Only the steps of such learners make a fragment due.
-        self.state.schedule.set_counts(member.name, is_trusted_live)
+        self.state.schedule.set_trusted_live(member.name, is_trusted_live)
         if is_trusted_live and member.step > 0:
             self._add_to_open_rounds(member)
         self.recount(member)
@@ -176,7 +186,7 @@ class Rounds:
         """Add a learner to the open rounds that began without it, and are short of learners."""
         for fragment in self.state.fragments:
             round = fragment.round
-            if round and member.name not in round.expected and not round.has_enough:
+            if round and member.name not in round.expected and not round.has_min_answers:
                 self._expect(round, fragment.number, member)
                 self.mark_changed(fragment, [member.name])
 
@@ -261,7 +271,7 @@ class Rounds:
         if self._now_s >= round.deadline_s and round.needs_more_steps(self.state.roster.members):
             # A learner with very slow steps hasn't had a chance to answer yet, so wait a bit more.
             round.deadline_s = self._now_s + self.settings.beat_s
-        if self._now_s < round.over_s():
+        if self._now_s < round.closes_at_s():
             return
         reason = round.why(self._now_s)
         if reason.code != ABANDONED:
@@ -308,7 +318,7 @@ class Rounds:
             tally.grace_s += round.grace_s
             tally.waited_s += self._now_s - round.quorum_s
 
-    def merge_work_of(self, names: Iterable[str]) -> None:
+    def merge_work_of(self, names: Collection[str]) -> None:
         """Merge the work of these departed learners now, instead of waiting for a round to close.
 
         A fragment is skipped if it is already being merged, or has too few pseudo-gradients.
@@ -342,7 +352,7 @@ class Rounds:
     def next_deadline_s(self) -> float:
         """When `tick` has to be called next."""
         deadlines_s = [
-            fragment.round.over_s() if fragment.round else fragment.retry_at_s
+            fragment.round.closes_at_s() if fragment.round else fragment.retry_at_s
             for fragment in self.state.fragments
         ]
         return min(*deadlines_s, self.state.call_at_s)

@@ -43,15 +43,15 @@ class Track:
 
     step: int
     """The learner's last reported step."""
-    counts: bool
-    """Whether the learner has a say in what is due. Only live, trusted learners do."""
-    thresholds: list[int]
+    is_trusted_live: bool
+    """Whether the learner *counts*: only live, trusted learners have a say in what is due."""
+    due_at_step: list[int]
     """The step from which each fragment is due."""
-    missed: list[int]
+    due_after_return_steps: list[int]
     """For a fragment that was called while the learner didn't count: how many steps after the
     learner's next report the fragment becomes due. Otherwise 0.
     """
-    apart_at: int
+    gap_ends_at_step: int
     """The earliest step for the next call of any fragment. This keeps calls apart."""
     returning: bool = False
     """Whether the learner has just started to count, and hasn't reported a step since."""
@@ -73,10 +73,10 @@ class Schedule:
     """
     sync_intervals: list[int]
     """Each fragment's current H, which grows during a run's first rounds."""
-    num_apart: int = 0
-    """How many counting learners have reached their `apart_at`."""
-    num_counted: int = 0
-    """How many learners count (`Track.counts`)."""
+    num_past_gap: int = 0
+    """How many counting learners have reached their `gap_ends_at_step`."""
+    num_trusted_live: int = 0
+    """How many learners count."""
     num_calls: int = 0
     """How many calls there have been, of all fragments together."""
     tracks: dict[str, Track] = field(default_factory=dict)
@@ -98,49 +98,52 @@ class Schedule:
         )
 
     def add(self, name: str, step: int, settings: ProtocolSettings) -> None:
-        """Add a learner that is at `step`. It doesn't count until `set_counts` is called."""
+        """Add a learner that is at `step`. It doesn't count until `set_trusted_live` is called."""
         self.remove(name)
-        thresholds = []
+        due_at_step = []
         for fragment, sync_interval in enumerate(self.sync_intervals):
             if self.call_order[fragment] < 0:  # it hasn't been called yet
-                thresholds.append(
+                due_at_step.append(
                     step + settings.first_offset_steps(fragment) - settings.look_ahead
                 )
             else:
-                thresholds.append(step + sync_interval)
-        missed = [0] * len(thresholds)
+                due_at_step.append(step + sync_interval)
         self.tracks[name] = Track(
-            step, counts=False, thresholds=thresholds, missed=missed, apart_at=step
+            step,
+            is_trusted_live=False,
+            due_at_step=due_at_step,
+            due_after_return_steps=[0] * len(due_at_step),
+            gap_ends_at_step=step,
         )
 
     def remove(self, name: str) -> None:
         """Remove a learner, if it has a track."""
         if name in self.tracks:
-            self.set_counts(name, False)
+            self.set_trusted_live(name, False)
             del self.tracks[name]
 
-    def set_counts(self, name: str, counts: bool) -> None:
+    def set_trusted_live(self, name: str, is_trusted_live: bool) -> None:
         """Set whether a learner has a say in what is due."""
         track = self.tracks[name]
-        if track.counts != counts:
-            track.counts = track.returning = counts
-            self.num_counted += 1 if counts else -1
-            self._add_to_totals(track, 1 if counts else -1)
+        if track.is_trusted_live != is_trusted_live:
+            track.is_trusted_live = track.returning = is_trusted_live
+            self.num_trusted_live += 1 if is_trusted_live else -1
+            self._add_to_totals(track, 1 if is_trusted_live else -1)
 
     def _add_to_totals(self, track: Track, sign: int) -> None:
-        """Add a track to `num_due` and `num_apart` (`sign` = 1), or take it out (`sign` = -1)."""
-        for index, threshold in enumerate(track.thresholds):
-            if track.step >= threshold:
+        """Add a track to `num_due` and `num_past_gap` (`sign` = 1), or take it out (-1)."""
+        for index, due_step in enumerate(track.due_at_step):
+            if track.step >= due_step:
                 self.num_due[index] += sign
-        if track.step >= track.apart_at:
-            self.num_apart += sign
+        if track.step >= track.gap_ends_at_step:
+            self.num_past_gap += sign
 
     def report(self, name: str, step: int) -> bool:
         """Record that a learner is at `step`. Returns whether a fragment may have become due."""
         track = self.tracks[name]
-        limits = (*track.thresholds, track.apart_at)
+        limits = (*track.due_at_step, track.gap_ends_at_step)
         has_reached_limit = any(track.step < limit <= step for limit in limits)
-        changes_totals = track.counts and (has_reached_limit or track.returning)
+        changes_totals = track.is_trusted_live and (has_reached_limit or track.returning)
         if not changes_totals:
             track.step = step
             return False
@@ -149,17 +152,17 @@ class Schedule:
         track.step = step
         if track.returning:  # its first report after it was away
             track.returning = False
-            for index, steps in enumerate(track.missed):
+            for index, steps in enumerate(track.due_after_return_steps):
                 if steps:  # it missed this call: count from now, and allow no call at this step
-                    track.thresholds[index] = step + steps
-                    track.apart_at = step + 1
-            track.missed = [0] * len(track.missed)
+                    track.due_at_step[index] = step + steps
+                    track.gap_ends_at_step = step + 1
+            track.due_after_return_steps = [0] * len(track.due_after_return_steps)
         self._add_to_totals(track, 1)
         return True
 
     def pick(self, quorum: int, blocked: list[bool]) -> int | None:
         """The most overdue fragment that is due for `quorum` learners and not `blocked`, if any."""
-        if self.num_apart < quorum:
+        if self.num_past_gap < quorum:
             return None  # too few steps have passed since the previous call of any fragment
         due = [
             index
@@ -173,13 +176,13 @@ class Schedule:
         self.note_call_order(index, sync_interval)
         gap_steps = self._steps_to_next_call(sync_interval)
         self.num_due[index] = 0
-        self.num_apart = 0 if gap_steps else self.num_counted  # no gap: all are at `apart_at`
+        self.num_past_gap = 0 if gap_steps else self.num_trusted_live
         for track in self.tracks.values():
-            track.thresholds[index] = track.step + sync_interval
-            # If its step may be outdated, `report` sets the threshold again from a fresh one.
-            is_step_current = track.counts and not track.returning
-            track.missed[index] = 0 if is_step_current else sync_interval
-            track.apart_at = track.step + gap_steps
+            track.due_at_step[index] = track.step + sync_interval
+            # If its step may be outdated, `report` sets `due_at_step` again from a fresh one.
+            is_step_current = track.is_trusted_live and not track.returning
+            track.due_after_return_steps[index] = 0 if is_step_current else sync_interval
+            track.gap_ends_at_step = track.step + gap_steps
 
     def _steps_to_next_call(self, interval: int) -> int:
         """The gap in steps after this call. With 8 fragments, an interval of 24 gives gaps of 3,
@@ -209,6 +212,8 @@ class Schedule:
         called = [index for index, number in enumerate(self.call_order) if number > 0]
         called.sort(key=lambda index: self.call_order[index])
         for name, track in self.tracks.items():
-            self.set_counts(name, False)
+            self.set_trusted_live(name, False)
             for rank, index in enumerate(called, start=1):
-                track.missed[index] = math.ceil(self.sync_intervals[index] * rank / len(called))
+                track.due_after_return_steps[index] = math.ceil(
+                    self.sync_intervals[index] * rank / len(called)
+                )

@@ -129,7 +129,9 @@ def _why_not_stepping(
 ) -> Reason | None:
     """Check the timers `paused_s` and `idle_s`."""
     name, skipped = member.name, member.report.received.skipped
-    code = HUNG if member.merged_tokens else STALLED  # a restart may help if it has worked before
+    code = (
+        HUNG if member.tokens_in_all_merges else STALLED
+    )  # a restart may help if it has worked before
     long_limit_s = max(run.max_held_s, run.patience_s)  # by default an hour, and 30 minutes
     if clocks.paused_s > fraction * long_limit_s:
         text = f"{name} has paused for {duration(clocks.paused_s)}, without a forward pass"
@@ -181,7 +183,7 @@ def _why_not_merged(
 
 def _has_recent_merge(state: MethodState, within_s: float) -> bool:
     """Whether any trusted site that isn't away has had work merged in the last `within_s`."""
-    merged = (site for site in state.trusted() if site.merged_tokens and site.state != AWAY)
+    merged = (site for site in state.trusted() if site.tokens_in_all_merges and site.state != AWAY)
     return any(state.clocks[site.name].unmerged_s <= within_s for site in merged)
 
 

@@ -1,9 +1,10 @@
 """The state of the syncer's rounds, learners and phase, and the questions that it can answer.
 
 All modules in `core/method/` share one `MethodState`. It consists of plain values, so that it can
-be saved in a snapshot and restored. Snapshots store fields by name, so renaming a field breaks
-existing runs. Points in time are on the syncer's clock. `NEVER` is infinity, so `-NEVER` means that
-something hasn't happened yet. A *record* is a decision in the run's log (`records.py`).
+be saved in a snapshot and restored. Snapshots store fields by name, so a renamed field needs an
+entry in `common/store/log/core_state.py`. Points in time are on the syncer's clock. `NEVER` is
+infinity, so `-NEVER` means that something hasn't happened yet. A *record* is a decision in the
+run's log (`records.py`).
 
 The model is merged one *fragment* at a time. In a *round*, the syncer *calls* a fragment, asking
 the learners for their pseudo-gradients of it. A *member* is a learner that has joined, and a
@@ -39,8 +40,8 @@ LOST = "lost"
 LOST_LINK = "its connection was lost"
 """The reason shown for a missing site that vanished without announcing that it was leaving."""
 
-RIVALRY_S = 60.0
-"""How long the status keeps warning about a `Rival` after its last refusal."""
+REFUSAL_SHOWN_S = 60.0
+"""How long the status keeps warning about a `RefusedProcess` after its last refusal."""
 
 
 @dataclass(slots=True)
@@ -73,7 +74,7 @@ class Record:
 
 
 @dataclass(slots=True)
-class Rival:
+class RefusedProcess:
     """A refused process that keeps asking to join: when it first asked, and its last refusal."""
 
     process: str
@@ -107,7 +108,7 @@ class MethodState:
     """Counts the starts of the syncer. It has nothing to do with epochs over the data."""
     fragments: list[Fragment]
     schedule: Schedule
-    number: int = 1
+    next_news_number: int = 1
     """The number of the next `News`, the message that updates the learners (`news.py`)."""
     now_s: float = 0.0
 
@@ -116,9 +117,9 @@ class MethodState:
     """The run's current phase (`phases.py`)."""
     why: str = ""
     """Why that phase began."""
-    budget: int = 0
+    length_at_phase_start: int = 0
     """The run's length when the phase began. It shows whether the length was raised since."""
-    proposed: str = ""
+    proposed_phase: str = ""
     """The next phase, until its record is on disk."""
     stop: Stop | None = None
     """Why the run is ending or has ended; None while it should train."""
@@ -126,9 +127,9 @@ class MethodState:
     """How the run has ended, as decided after its last merge (`workload/verdict.py`)."""
     is_resumed: bool = False
     """Whether the user has started the sites again while the run was being suspended."""
-    retried_at: int = -1
-    """The value of `spent` when the run last went back to training to make up for lost work;
-    -1 if it hasn't. It only tries again if more has been merged since."""
+    merged_length_at_retry: int = -1
+    """The value of `merged_length` when the run last went back to training to make up for lost
+    work; -1 if it hasn't. It only tries again if more has been merged since."""
     finishing_s: float = 0.0
     """When the sites were told to stop."""
 
@@ -158,15 +159,15 @@ class MethodState:
     """The untrusted learners, each with the tokens per step that its invite allows, or 0."""
     incarnation: int = 0
     """The number of the newest life."""
-    asking: dict[str, str] = field(default_factory=dict)
+    joining_processes: dict[str, str] = field(default_factory=dict)
     """For each learner, the process whose new life isn't on disk yet."""
     processes: dict[str, str] = field(default_factory=dict)
     """Each learner's most recent process."""
     replaced: dict[str, int] = field(default_factory=dict)
     """Processes that were replaced by newer ones, and can't come back. Only the keys are used."""
-    rivals: dict[str, Rival] = field(default_factory=dict)
+    name_claimants: dict[str, RefusedProcess] = field(default_factory=dict)
     """For each learner, another process that wants its name (`join_requests.py`)."""
-    from_newer_copy: dict[str, Rival] = field(default_factory=dict)
+    from_newer_copy: dict[str, RefusedProcess] = field(default_factory=dict)
     """For each learner, a process that has seen a newer copy of the run (`join_requests.py`)."""
     stopped: dict[str, Reason] = field(default_factory=dict)
     """Why each process was stopped, for the processes that may not join again (`bar`)."""
@@ -178,11 +179,11 @@ class MethodState:
     """A heap of (time, incarnation, name): when to give up on learners that are away or left."""
 
     # The run's progress.
-    trained: int = 0
-    """Tokens trained, as reported by learners."""
-    merged: int = 0
-    """The tokens in the shared model."""
-    spent: int = 0
+    trained_tokens: int = 0
+    """The tokens that the learners have reported, whether merged or not."""
+    tokens_in_model: int = 0
+    """The tokens in the shared model: the mean of the fragments' `merged_tokens`."""
+    merged_length: int = 0
     """How much of the run's length is merged, in the length's unit, which is usually samples."""
 
     # The timing of rounds.
@@ -192,19 +193,19 @@ class MethodState:
     """The smoothed time from the start of a round to its quorum."""
     merge_s: float = 0.0
     """The smoothed time from the close of a round until its version is on disk."""
-    merges_s: list[float] = field(default_factory=list)
+    recent_merge_compute_s: list[float] = field(default_factory=list)
     """The computing time of each of the last few merges."""
     interval: SyncInterval = field(default_factory=SyncInterval)
     """The sync interval that the network links need (`intervals.py`)."""
-    fitted_s: float = 0.0
+    interval_computed_s: float = 0.0
     """When `interval` was last computed."""
-    told_interval: int = 0
+    logged_interval_steps: int = 0
     """The sync interval that was last logged, in steps."""
-    serving_s: float = 0.0
+    buffer_gap_s: float = 0.0
     """The least time between two calls, so that sites with several processes have a free buffer."""
     is_new_model: bool = False
     """Whether the last merge used the outer step for a model that is trained from scratch."""
-    measuring: list[str] = field(default_factory=list)
+    sites_being_measured: list[str] = field(default_factory=list)
     """Calls pause until the links of these sites have been measured."""
     called_s: float = 0.0
     """When any fragment was last called."""
@@ -227,22 +228,22 @@ class MethodState:
         """A fragment by its number, if there is one."""
         return self.fragments[number] if 0 <= number < len(self.fragments) else None
 
-    def count_tokens(self, member: Member, tokens: int, step: int) -> None:
-        """Add a learner's new tokens to `trained`, given its running totals of tokens and steps.
+    def update_trained_tokens(self, member: Member, tokens: int, step: int) -> None:
+        """Add a learner's new tokens to `trained_tokens`, given its running totals.
 
         Outdated totals change nothing, and implausible claims aren't counted in full.
         """
         if tokens > member.tokens:
             steps = max(1, step - member.step)
             new_tokens = credible_tokens(tokens - member.tokens, steps, self.usual_step.tokens)
-            if are_steps_credible(step, self.now_s - member.began_s, self.usual_step.took_s):
-                self.trained = capped_sum(self.trained, new_tokens)
+            if are_steps_credible(step, self.now_s - member.life_began_s, self.usual_step.took_s):
+                self.trained_tokens = capped_sum(self.trained_tokens, new_tokens)
             member.tokens = tokens
 
     def invited(self, event: Invited) -> None:
         """Note whether a learner is a guest."""
         if len(self.guests) >= REMEMBERED:  # bound the memory: forget guests that aren't here
-            known = {*self.roster.members, *self.asking}
+            known = {*self.roster.members, *self.joining_processes}
             self.guests = {name: tokens for name, tokens in self.guests.items() if name in known}
         self.guests.pop(event.learner, None)
         if event.is_guest:
@@ -274,8 +275,10 @@ class MethodState:
 
         Learners that are busy count too, as do those that have left but have work waiting.
         """
-        num_trusted_live = self.schedule.num_counted
-        if settings.on_quorum_loss == "degrade" or num_trusted_live >= settings.quorum:
+        if (
+            settings.on_quorum_loss == "degrade"
+            or self.schedule.num_trusted_live >= settings.quorum
+        ):
             return True
         here = [name for name, member in self.roster.members.items() if member.state != AWAY]
         return len([name for name in here if name not in self.guests]) >= settings.quorum
@@ -305,7 +308,7 @@ class MethodState:
                 for term in merging
                 if term.pseudo_gradient.id.incarnation == member.incarnation
             ]
-            steps.append(max([member.through_steps.get(fragment.number, 0), *at_steps]))
+            steps.append(max([member.merged_up_to_step.get(fragment.number, 0), *at_steps]))
         return min(steps)
 
     def is_asked_for_initial(self, member: Member) -> bool:

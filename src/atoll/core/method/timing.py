@@ -4,7 +4,7 @@ In a round, the syncer *calls* one of the model's P fragments. Each learner copi
 between two steps (a *cut*), and uploads its pseudo-gradient. The syncer merges them, and each
 learner downloads and *installs* the new version. `rounds.py` gets these values from here:
 
-    sync interval  the steps between two calls of one fragment, usually H     `interval_steps`
+    sync interval  the steps between two calls of one fragment, usually H     `steps_until_due`
     call gap       the least time between calls of any two fragments          `next_call_s`
     tau            the steps from a call to the install                       `_tau`
     grace          how long a round waits for more learners after its quorum  `new_round`
@@ -50,7 +50,7 @@ def quorum_step_s(state: MethodState, settings: ProtocolSettings) -> float:
     return times_s[min(settings.quorum, len(times_s)) - 1] if times_s else 0.0
 
 
-def interval_steps(settings: ProtocolSettings, fragment: Fragment, tau: int) -> int:
+def steps_until_due(settings: ProtocolSettings, fragment: Fragment, tau: int) -> int:
     """The steps until a fragment that is called now is due again.
 
     While the sync interval is still growing towards H, it is at least 2 * tau. Otherwise learners
@@ -67,9 +67,8 @@ def next_call_s(state: MethodState, settings: ProtocolSettings) -> float:
     if not state.schedule.num_calls:
         return 0.0
     link_gap_s = state.interval.duration_s / settings.P  # the time to transfer one fragment
-    buffer_gap_s = state.serving_s  # the time until sites with several processes have a free buffer
-    earliest_s = state.called_s + max(link_gap_s, buffer_gap_s)
-    if state.measuring:  # calls pause until a new site's link is measured, but not for ever
+    earliest_s = state.called_s + max(link_gap_s, state.buffer_gap_s)
+    if state.sites_being_measured:  # calls pause for them, but not for ever
         return max(earliest_s, state.new_site_s + AWAITED_S)
     return earliest_s
 
@@ -96,7 +95,7 @@ def new_round(state: MethodState, settings: ProtocolSettings, number: int) -> Ro
         deadline_s=state.now_s + _time_limit_s(live, settings) + link_allowance_s,
         grace_s=settings.gamma * spare_s + link_allowance_s,
         longest_grace_s=settings.gamma * tau * step_s + link_allowance_s,
-        tau=tau,
+        steps_to_install=tau,
     )
 
 
@@ -104,11 +103,10 @@ def _tau(live: list[Member], step_s: float, merge_and_download_s: float, limit_s
     """The fewest steps that cover the uploads of all sites that keep up, the merge and the
     download.
     """
-    # `arrive_s` is a site's usual time from a call until its upload has arrived; 0 if unknown. It
-    # includes the average wait for the current step to end, half a step. Add another half step for
-    # the worst case.
-    measured = [member for member in live if member.arrive_s > 0 and member.step_s > 0]
-    arrivals_s = [member.arrive_s + member.step_s / 2 for member in measured]
+    # The time from a call to an arrival includes the average wait for the current step to end, half
+    # a step. Add another half step for the worst case.
+    measured = [member for member in live if member.call_to_arrival_s > 0 and member.step_s > 0]
+    arrivals_s = [member.call_to_arrival_s + member.step_s / 2 for member in measured]
     if not arrivals_s:  # allow a step for the cut, and one for the install
         return min(2, limit_steps)
     in_time_s = [at_s for at_s in arrivals_s if at_s <= limit_steps * step_s]
@@ -122,9 +120,9 @@ def _time_limit_s(live: list[Member], settings: ProtocolSettings) -> float:
     # The first uploads may have to queue behind the initial weights, so they get H steps.
     fastest_s = min((member.step_s for member in live if member.step_s), default=0.0)
     first_s = max(settings.first_round_s, settings.H * fastest_s)
-    if not live or not all(member.arrive_s > 0 for member in live):
+    if not live or not all(member.call_to_arrival_s > 0 for member in live):
         return first_s
     # Each site is allowed twice its usual time, because links vary, plus one step, because a call
     # may arrive just after a step has begun. The step time is only a claim, so it is capped.
-    needs_s = [2 * member.arrive_s + min(member.step_s, first_s) for member in live]
+    needs_s = [2 * member.call_to_arrival_s + min(member.step_s, first_s) for member in live]
     return max(settings.min_round_s, *needs_s)

@@ -38,7 +38,7 @@ def amounts(
 def settled_step(member: Member, fragment: Fragment) -> int:
     """The step up to which a learner's work in this fragment has been merged or dropped."""
     origins = member.report.origins  # the learner's own count, which includes work that it dropped
-    merged = member.through_steps.get(fragment.number, 0)
+    merged = member.merged_up_to_step.get(fragment.number, 0)
     return max(merged, origins[fragment.number]) if origins else merged
 
 
@@ -54,7 +54,7 @@ def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> 
     if member.report.busy:  # nobody knows how long an evaluation takes
         return run.max_held_s
     # Until the second step, only the first one's time is known. It includes loading and compiling.
-    step_s = member.step_s or (member.stepped_s - member.began_s)
+    step_s = member.step_s or (member.stepped_s - member.life_began_s)
     return run.max_away_s + settings.busy_after_steps * min(step_s, run.max_held_s)
 
 
@@ -67,7 +67,7 @@ def _is_expected(
     state: MethodState, settings: ProtocolSettings, run: RunSettings, member: Member
 ) -> bool:
     """Whether a learner's unmerged work is likely to reach the model."""
-    if member.name in state.guests or member.outliers:
+    if member.name in state.guests or member.outliers_in_a_row:
         return False  # it isn't trusted, or its last work disagreed with the others' work
     if member.state == LEFT:
         return True  # `_unmerged_in` only counts what it has uploaded
@@ -76,7 +76,9 @@ def _is_expected(
     has_merged_work = bool(member.step_tokens)
     if not has_merged_work and intervals.is_being_measured(member, state, settings):
         return False  # its first upload may take longer than the whole run
-    if not are_steps_credible(member.step, state.now_s - member.began_s, state.usual_step.took_s):
+    if not are_steps_credible(
+        member.step, state.now_s - member.life_began_s, state.usual_step.took_s
+    ):
         return False
     active_s = max(member.stepped_s, member.alive_s)
     return member.has_stopped or state.now_s < active_s + patience_s(settings, run, member)
@@ -109,8 +111,10 @@ def _tokens_in_last_steps(
     """
     if not num_steps:
         return 0.0
-    steps_since_merge = max(num_steps, member.step - member.through_steps.get(fragment.number, 0))
-    claimed = member.tokens - member.through[fragment.number]
+    steps_since_merge = max(
+        num_steps, member.step - member.merged_up_to_step.get(fragment.number, 0)
+    )
+    claimed = member.tokens - member.merged_up_to_token[fragment.number]
     tokens = credible_tokens(claimed, steps_since_merge, state.usual_step.tokens)
     if not member.step_tokens:  # no merge has confirmed its tokens per step yet
         tokens = min(tokens, round(state.tokens_per_step(member.name) * steps_since_merge))

@@ -35,17 +35,18 @@ def apply_merge(
     fragment = state.fragments[merge.fragment]
     assert merge.version == fragment.version + 1, "versions rise by one"
     fragment.version, fragment.digest = merge.version, digest
-    fragment.refused = ""  # work is getting merged, so the status needn't show the last refusal
+    fragment.last_refusal = (
+        ""  # work is getting merged, so the status needn't show the last refusal
+    )
 
-    # The merge has the fragment's new totals: its tokens, how much of the run's length it has used
-    # (`spent`), and how far each dataset is ahead (`leads`). The run's totals are their averages.
+    # The merge has the fragment's new totals. The model's are their means over all fragments.
     fragment.merged_tokens = merge.merged_tokens
-    fragment.spent = merge.spent
-    fragment.leads = dict(merge.leads)
-    spent_before = state.spent
-    state.merged = run.over_fragments([each.merged_tokens for each in state.fragments])
-    state.spent = run.over_fragments([each.spent for each in state.fragments])
-    workload.on_version(merge, spent_before, is_recovered)
+    fragment.merged_length = merge.spent
+    fragment.data_lead_steps = dict(merge.leads)
+    merged_length_before = state.merged_length
+    state.tokens_in_model = run.over_fragments([each.merged_tokens for each in state.fragments])
+    state.merged_length = run.over_fragments([each.merged_length for each in state.fragments])
+    workload.on_version(merge, merged_length_before, is_recovered)
 
     for term in merge.terms:
         _note_merged(state, fragment, term.pseudo_gradient)
@@ -59,7 +60,7 @@ def apply_merge(
 def _note_merged(state: MethodState, fragment: Fragment, pseudo_gradient: PseudoGradient) -> None:
     """Record that the fragment's newest version contains this pseudo-gradient."""
     id, index = pseudo_gradient.id, fragment.number
-    fragment.marks[id.learner] = LastMerged(id.incarnation, id.number, fragment.version)
+    fragment.last_merged[id.learner] = LastMerged(id.incarnation, id.number, fragment.version)
     if state.joined_as_trusted(id.learner):
         # Reset the site's stall timer. Do so even if the work got zero weight because merging is
         # paused, since such a pause has its own time limit.
@@ -67,14 +68,14 @@ def _note_merged(state: MethodState, fragment: Fragment, pseudo_gradient: Pseudo
     member = state.roster.members.get(id.learner)
     if member is None or member.incarnation != id.incarnation:
         return  # the learner is gone or has rejoined, and its counts have restarted at 0
-    # `through` and `through_steps` are the token and the step up to which its work is merged.
-    assert pseudo_gradient.end_token > member.through[index], "work is counted once"
-    member.through[index] = pseudo_gradient.end_token
-    member.through_steps[index] = pseudo_gradient.at_step
-    member.merged_tokens = capped_sum(member.merged_tokens, pseudo_gradient.tokens)
+    assert pseudo_gradient.end_token > member.merged_up_to_token[index], "work is counted once"
+    member.merged_up_to_token[index] = pseudo_gradient.end_token
+    member.merged_up_to_step[index] = pseudo_gradient.at_step
+    member.tokens_in_all_merges = capped_sum(member.tokens_in_all_merges, pseudo_gradient.tokens)
     member.step_tokens = pseudo_gradient.tokens / pseudo_gradient.steps
     member.merged_s = state.now_s
-    state.count_tokens(member, pseudo_gradient.end_token, pseudo_gradient.at_step)
+    # The upload may have overtaken the report of these tokens.
+    state.update_trained_tokens(member, pseudo_gradient.end_token, pseudo_gradient.at_step)
 
 
 def count_outliers(state: MethodState, merge: fx.Merge, outliers: Container[str]) -> None:
@@ -84,17 +85,19 @@ def count_outliers(state: MethodState, merge: fx.Merge, outliers: Container[str]
         if member is None:
             continue
         if member.name in outliers:
-            member.outliers += 1
+            member.outliers_in_a_row += 1
             member.step_tokens = 0.0  # distrust its token counts again (`merge_order.py`)
         else:
-            member.outliers = 0
-        needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
+            member.outliers_in_a_row = 0
+        needs_help = member.outliers_in_a_row >= guests.OUTLIERS_IN_A_ROW
         member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
 
 
 def forget_departed(state: MethodState, fragment: Fragment) -> None:
-    """Forget the last merged pseudo-gradients (`marks`) of learners that are gone. Otherwise rented
-    machines with new names would pile up.
+    """Forget the last merged pseudo-gradients of learners that are gone. Otherwise rented machines
+    with new names would pile up.
     """
     members = state.roster.members
-    fragment.marks = {name: last for name, last in fragment.marks.items() if name in members}
+    fragment.last_merged = {
+        name: last for name, last in fragment.last_merged.items() if name in members
+    }

@@ -67,7 +67,7 @@ class UsualStep(NamedTuple):
     took_s: float = 0.0
 
 
-def usual_step(live: list[Member]) -> UsualStep:
+def median_step(live: list[Member]) -> UsualStep:
     """The median step of those live learners that have had work merged.
 
     Using only live learners means that a miscount is forgotten once that learner is restarted.
@@ -111,7 +111,7 @@ def why_implausible(
             "count, not a running total"
         )
         return Reason(MISCOUNTED, text)
-    elapsed_s = now_s - member.began_s
+    elapsed_s = now_s - member.life_began_s
     if not are_steps_credible(pseudo_gradient.at_step, elapsed_s, usual.took_s):
         text = (
             f"it claims {pseudo_gradient.at_step:,} steps in {elapsed_s:,.0f} s, but a step takes "

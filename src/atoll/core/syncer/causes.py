@@ -23,7 +23,7 @@ from typing import Any
 
 from atoll.core import problems
 from atoll.core.method.interval_texts import shown_links
-from atoll.core.method.state import LOST_LINK, RIVALRY_S, Rival
+from atoll.core.method.state import LOST_LINK, REFUSAL_SHOWN_S, RefusedProcess
 from atoll.core.reasons import OLD_COPY, SUSPENDED, Reason
 from atoll.core.states import AWAY
 from atoll.core.syncer.state import SyncerState
@@ -119,7 +119,7 @@ def _sites_by_cause(
     unmerged = _blamed_for(UNMERGED, blamed)
     return {
         OLD_COPY: ahead_of_syncer,
-        DISPUTED: _refused_lately(state.rivals, now_s),
+        DISPUTED: _refused_lately(state.name_claimants, now_s),
         OUTLIER: [name for name, why in blamed.items() if why.code == OUTLIER],
         MISCOUNTED: _blamed_for(MISCOUNTED, blamed),
         ANOTHER_MODEL: _blamed_for(ANOTHER_MODEL, blamed),
@@ -145,9 +145,9 @@ def _absences(state: SyncerState, now_s: float) -> dict[str, Missing]:
     """Since when each missing site has been missing, and why."""
     # The workload only knows of sites that have left the run. An away site is still a member.
     away = {
-        member.name: Missing(member.since_s, LOST_LINK)
+        member.name: Missing(member.gone_since_s, LOST_LINK)
         for member in state.roster.everybody()
-        if member.state == AWAY and now_s >= member.since_s + RECONNECTS_S
+        if member.state == AWAY and now_s >= member.gone_since_s + RECONNECTS_S
     }
     return away | state.workload.missing
 
@@ -159,12 +159,14 @@ def _sites_ahead_of_syncer(state: SyncerState, now_s: float) -> list[str]:
     return names if state.has_trusted(names) else []
 
 
-def _refused_lately(refused: Mapping[str, Rival], now_s: float) -> list[str]:
-    """The site names under which a process has been refused in the last `RIVALRY_S` seconds.
+def _refused_lately(refused: Mapping[str, RefusedProcess], now_s: float) -> list[str]:
+    """The site names under which a process has been refused in the last `REFUSAL_SHOWN_S` seconds.
 
-    `refused` has each name's latest refused process (a `Rival`).
+    `refused` has each name's latest refused process (a `RefusedProcess`).
     """
-    return [name for name, process in refused.items() if now_s <= process.refused_s + RIVALRY_S]
+    return [
+        name for name, process in refused.items() if now_s <= process.refused_s + REFUSAL_SHOWN_S
+    ]
 
 
 def _blamed_for(code: str, blamed: Mapping[str, Reason]) -> dict[str, str]:

@@ -196,7 +196,7 @@ class SyncerCore:
     def _send_news(self) -> None:
         """Send a `News` message to each connected learner that the current event concerns.
 
-        All messages for one event have the same sequence number, `state.number`.
+        All messages for one event have the same sequence number, `state.next_news_number`.
         """
         state, has_sent = self.state, False
         for name in sorted(self._journal.to_notify):
@@ -204,10 +204,10 @@ class SyncerCore:
             if member is not None and member.connected:
                 news = news_for(state, self.settings, self._workload, member)
                 self._journal.add(fx.Send(news, NEWS))
-                member.told, member.told_s = state.number, state.now_s
+                member.last_news_number, member.last_news_s = state.next_news_number, state.now_s
                 has_sent = True
         if has_sent:
-            state.number += 1
+            state.next_news_number += 1
 
     # ------------------------------------------------------------ what the driver did
 

@@ -259,13 +259,13 @@ def _progress_of(state: SyncerState, run: RunSettings, count: ledger.Count) -> C
     trained_tokens = batch_check.trained_tokens(state.workload)
     final_tokens = _final_tokens(state, run, count)
     # Some merged steps don't count, because their non-IID data was too far ahead.
-    counted_tokens = share_status.share_counted(state.workload) * state.merged
+    counted_tokens = share_status.share_counted(state.workload) * state.tokens_in_model
     # `share_trained` includes the skipped part of the length, but `final_tokens` doesn't.
     left_tokens = final_tokens * (1 - share_trained) * length / max(1, length - skipped)
     return {
         "length": count.length,
         "trained": trained_tokens,
-        "merged": state.merged,
+        "merged": state.tokens_in_model,
         "budget": final_tokens,
         "merged_steps": _in_steps(state, run, merged),
         "budget_steps": _in_steps(state, run, length),
@@ -287,10 +287,14 @@ def _final_tokens(state: SyncerState, run: RunSettings, count: ledger.Count) -> 
 
     This is extrapolated if the run's length counts steps, or if guests add work on top of it.
     """
-    all_tokens_count = state.merged == state.spent  # merged tokens, and merged length
+    all_tokens_count = state.tokens_in_model == state.merged_length
     if run.budget_tokens and all_tokens_count:
         return round(count.whole.due)
-    return round(count.whole.due * state.merged / count.whole.merged) if count.whole.merged else 0
+    return (
+        round(count.whole.due * state.tokens_in_model / count.whole.merged)
+        if count.whole.merged
+        else 0
+    )
 
 
 def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> float:
@@ -299,7 +303,7 @@ def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> fl
     The later run skips that fraction of every dataset, so the dataset that is furthest behind
     counts.
     """
-    if not state.spent:  # nothing is merged
+    if not state.merged_length:
         return run.done_before
     if state.outcome == "complete":
         return 1.0

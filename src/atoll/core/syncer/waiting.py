@@ -38,7 +38,7 @@ def pause_or_wait(
         return "", problems.SiteSuspended(state.why)
     waiting = _why_no_progress(state, settings, run) or _why_idle(state, settings, run)
     if not waiting and intervals.are_calls_paused(state):
-        who = enumerated(state.measuring)
+        who = enumerated(state.sites_being_measured)
         return f"merging pauses until the link of {who} has been measured", None
     return "", waiting
 
@@ -131,7 +131,7 @@ def fragment_activity(fragment: Fragment, state: SyncerState) -> str:
     round, merge = fragment.round, fragment.merge
     if round is not None:
         why = round.why(state.now_s)
-        left_s = max(0.0, round.over_s() - state.now_s)
+        left_s = max(0.0, round.closes_at_s() - state.now_s)
         who = enumerated(sorted(round.missing)) or "learners"
         return f"{why}; waiting up to {left_s:.0f} s more for {who}"
     if merge is not None:

@@ -50,8 +50,8 @@ def may_replace(state: WorkloadState, new: str, old: str) -> bool:
         return True
     if new_site is None:  # the new site is a guest, and nothing is merged with guests alone
         return False
-    # A fragment only tracks which dataset is ahead (`leads`) if work is weighted by data shares.
-    has_non_iid_data = any(fragment.leads for fragment in state.view.fragments)
+    # A fragment only tracks which dataset is ahead if work is weighted by data shares.
+    has_non_iid_data = any(fragment.data_lead_steps for fragment in state.view.fragments)
     return not has_non_iid_data or new_site.fingerprint == old_site.fingerprint
 
 
@@ -94,7 +94,7 @@ def decide_departure(
 def _replacement_of(state: WorkloadState, lost: MemberView, since_s: float) -> str:
     """The new site that joined while `lost` was away, and replaces it; empty if there is none."""
     for candidate in state.view.roster.everybody():
-        joined_since = candidate.came_s > since_s
+        joined_since = candidate.first_joined_s > since_s
         is_free = joined_since and not state.life_of(candidate).in_place_of  # it replaces nobody
         if is_free and may_replace(state, candidate.name, lost.name):
             return candidate.name

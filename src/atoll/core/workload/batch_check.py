@@ -107,7 +107,8 @@ def trained_tokens(state: WorkloadState) -> int:
     """All tokens that were trained, including those of sites that were cut off from the run."""
     sites = state.sites.values()
     return max(
-        state.view.trained, total(site.earlier_tokens + site.process_tokens for site in sites)
+        state.view.trained_tokens,
+        total(site.earlier_tokens + site.process_tokens for site in sites),
     )
 
 

@@ -69,7 +69,7 @@ def remarks(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
 def _so_far(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Extent:
     """The extent of the work that is in the model."""
     steps_by_site = [site.steps for site in state.sites.values() if site.steps]
-    merged_length = state.view.spent
+    merged_length = state.view.merged_length
     if not (steps_by_site and merged_length):
         return UNKNOWN
     scale = 1 + state.length.skipped(run) / merged_length  # adds the part before a resume

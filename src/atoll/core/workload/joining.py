@@ -88,7 +88,7 @@ def admit(
     reason = reason or loop_conflicts.why_incompatible(name, plan or NO_PLAN, others, run)
     if reason is None:
         return fields | _decisions_for(state, settings, run, name, plan)
-    if any(other in view.asking for other in others):  # their joins aren't on disk yet
+    if any(other in view.joining_processes for other in others):  # their joins aren't on disk yet
         return None  # by its next request, the others are members and can be stopped too
     return Rejection(name, reason, stops_all=_is_founding(state, settings, run, name))
 
@@ -128,8 +128,7 @@ def _is_founding(
     founders = {*length.founders, *view.joining()}
     if not founders:
         return True
-    trained_tokens = view.trained
-    if name in founders and not trained_tokens and view.phase != ENDED:
+    if name in founders and not view.trained_tokens and view.phase != ENDED:
         return True  # a founder has restarted before anything was trained
     if len(founders) >= settings.M or view.phase == ENDED:
         return False

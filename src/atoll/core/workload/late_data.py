@@ -104,7 +104,7 @@ def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
         counted_steps = site.counted
         counted[key] = counted.get(key, 0.0) + counted_steps * length.size_of(site.step_size)
     all_counted = math.fsum(counted.values())
-    stays_in_training = state.view.phase == TRAINING and not state.view.proposed  # no next phase
+    stays_in_training = state.view.phase == TRAINING and not state.view.proposed_phase
     if not stays_in_training or not all_counted or length.ends_with_loops(run):
         return length.extra
     # A run doesn't grow for a latecomer whose own data the user hasn't declared.
@@ -112,6 +112,6 @@ def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
         return length.extra
     # With equal shares and work of 200 and 50, 100 is balanced. The other 150 is added.
     balanced = min(amount / shares[key] for key, amount in counted.items())
-    merged = state.view.spent
+    merged = state.view.merged_length
     surplus = round(merged * (1 - balanced / all_counted))
     return surplus if surplus > length.extra + NEGLIGIBLE * length.total(run) else length.extra

@@ -124,7 +124,7 @@ def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) ->
     if kind := loops.kind_of(state, run):
         return _count_loops(state, settings, run, kind)
     length, mode = state.length, _mode_of(state, run)
-    whole = Amounts(due=length.total(run), merged=state.view.spent, trained=state.progress)
+    whole = Amounts(due=length.total(run), merged=state.view.merged_length, trained=state.progress)
     if mode == "pooled":
         return Count(whole, length="known" if whole.due else "unknown")
 

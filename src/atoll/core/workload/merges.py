@@ -38,16 +38,18 @@ def credit(state: WorkloadState, run: RunSettings, term: MergeTerm, num_tokens: 
 
 
 def count(
-    state: WorkloadState, run: RunSettings, merge: Merge, spent_before: int, is_recovered: bool
+    state: WorkloadState,
+    run: RunSettings,
+    merge: Merge,
+    merged_length_before: int,
+    is_recovered: bool,
 ) -> None:
     """Add a saved merge to the counts of its sites and seats.
 
-    `spent_before` is how much of the length was merged before. `is_recovered` means that the merge
-    was read from the log.
+    `is_recovered` means that the merge was read from the log.
     """
-    if merge.is_rollback and spent_before:
-        spent_after = state.view.spent
-        _scale_counts(state, kept=spent_after / spent_before)
+    if merge.is_rollback and merged_length_before:
+        _scale_counts(state, kept=state.view.merged_length / merged_length_before)
     for term in merge.terms:
         _count_term(state, run, merge.fragment, term)
         _update_member(state, term, is_recovered)
@@ -155,7 +157,7 @@ def _look_for_sign(
         if signs.opposes(cosine):
             return f"the work of {name} opposes that of the others"
         has_other_data = dataset_of[name] != dataset_of[best]
-        merged, length = state.view.spent, state.length.total(run)
+        merged, length = state.view.merged_length, state.length.total(run)
         if has_other_data and signs.is_far_above(signs_of[best], merged, length):
             return f"the loss is {signs.loss:.3g} at {name}, but {state.lowest_loss:.3g} at {best}"
     return ""

@@ -34,7 +34,7 @@ def progress_for(
         lease_samples = min(book.items, book.size * book.blocks_per_lease(state.plan_of(member)))
     stretches = loop_orders.stretches_for(state, run, member)
     return msg.RunProgress(
-        merged=state.length.in_config_steps(skipped + min(state.view.spent, length), run),
+        merged=state.length.in_config_steps(skipped + min(state.view.merged_length, length), run),
         budget=max(1, state.length.in_config_steps(skipped + length, run)),
         in_steps=run.unit == "steps",
         sync_interval=state.view.needed_steps,

@@ -4,7 +4,7 @@ The syncer calls `update` after every event. Merges lag a round or two behind th
 slow steps that is a large part of a run, so the run's end and the learning-rate schedule can't wait
 for them. Progress therefore has three parts. An example with two sites, and a length of 100 steps:
 
-    merged                                        60    `RunView.spent`
+    merged                                        60    `RunView.merged_length`
     trained, and expected to be merged       19 + 18    `Life.unmerged`
     the step that each site is taking now      1 + 1    also in `Life.unmerged`
 
@@ -64,7 +64,7 @@ def _fraction_counted(state: WorkloadState, member: MemberView) -> float:
 
 def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> None:
     """Compute the run's progress again, and which sites are *resting*: stopped until needed."""
-    merged_by_fragment = [fragment.spent for fragment in state.view.fragments]
+    merged_by_fragment = [fragment.merged_length for fragment in state.view.fragments]
     state.progress = run.mean_over_fragments(merged_by_fragment)
     if state.view.has_quorum(settings):  # otherwise there are too few sites to merge anything
         state.progress += state.unmerged

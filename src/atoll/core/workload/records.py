@@ -156,7 +156,7 @@ def _note_trusted_site(state: WorkloadState, num_sites: int, name: str, is_new: 
     life = state.lives[name]
     if not state.sites:  # the first trusted site decides these
         state.first_training, state.outer_momentum = life.training, outer_momentum(num_sites)
-    merged_work = state.view.spent
+    merged_work = state.view.merged_length
     non_iid_signs = Signs(joined_at=merged_work)
     site = state.sites.get(name) or TrustedSite(signs=non_iid_signs)
     plan = life.plan or NO_PLAN

@@ -158,7 +158,7 @@ def weigh(
     keys = data_keys(state, run)
     with_share = [term for term in terms if term.learner in keys]
     if not with_share:
-        return Weighed(tuple(terms), tuple(fragment.leads.items()))
+        return Weighed(tuple(terms), tuple(fragment.data_lead_steps.items()))
     shares = shares_of(state, settings, run)
     # Add up the steps that each dataset offers. A dataset with a third of the largest share needs
     # a third of the steps to keep up, so each of its steps is offered as three.
@@ -212,7 +212,7 @@ def _limit_leads(
     is offered as three. With leads of 24 and 0, rounds of 24 steps, and offers of 24 and 4, the
     slowest dataset reaches 4. The limit is then 28, so 4 steps count for each.
     """
-    old_leads = {key: fragment.leads.get(key, 0.0) for key in offered}
+    old_leads = {key: fragment.data_lead_steps.get(key, 0.0) for key in offered}
     reachable = {key: old_leads[key] + offered[key] for key in offered}
     keys = data_keys(state, run)
     # Resting sites have trained all that their data needs, so nobody waits for them.

@@ -176,8 +176,8 @@ class JobWorkload:
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
         progress.set_unmerged(self.state, self.run, member, amounts)
 
-    def on_version(self, merge: Merge, spent_before: int, is_recovered: bool) -> None:
-        merges.count(self.state, self.run, merge, spent_before, is_recovered)
+    def on_version(self, merge: Merge, merged_length_before: int, is_recovered: bool) -> None:
+        merges.count(self.state, self.run, merge, merged_length_before, is_recovered)
 
     def on_cosines(self, merge: Merge, cosines: Iterable[tuple[str, float]], out: Recorder) -> None:
         merges.watch(self.state, self.settings, self.run, merge, cosines, out)

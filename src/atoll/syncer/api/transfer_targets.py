@@ -146,7 +146,7 @@ class TransferTargets:
         fragment_state = state.fragments[fragment]
         member = state.roster.members.get(id.learner)
         if fragment_state.has_merged(id):  # this one, or a later one of the same learner
-            last_merged = fragment_state.marks[id.learner]
+            last_merged = fragment_state.last_merged[id.learner]
             if last_merged.number == id.number:
                 return True
             raise rejection_error(

@@ -34,13 +34,74 @@ from atoll.core.workload.datasets import identify
 from atoll.core.workload.seats import Seat
 from atoll.core.workload.state import WorkloadState
 
+_METHOD_RENAMES: dict[str, dict[str, str]] = {
+    "MethodState": {
+        "number": "next_news_number",
+        "budget": "length_at_phase_start",
+        "proposed": "proposed_phase",
+        "retried_at": "merged_length_at_retry",
+        "asking": "joining_processes",
+        "rivals": "name_claimants",
+        "trained": "trained_tokens",
+        "merged": "tokens_in_model",
+        "spent": "merged_length",
+        "merges_s": "recent_merge_compute_s",
+        "fitted_s": "interval_computed_s",
+        "told_interval": "logged_interval_steps",
+        "serving_s": "buffer_gap_s",
+        "measuring": "sites_being_measured",
+    },
+    "Fragment": {
+        "changed": "changed_in_news",
+        "spent": "merged_length",
+        "marks": "last_merged",
+        "leads": "data_lead_steps",
+        "needed_intervals": "recent_link_intervals",
+        "refused": "last_refusal",
+    },
+    "Round": {
+        "tau": "steps_to_install",
+        "needed": "num_needed",
+        "enough_s": "min_answers_s",
+    },
+    "Member": {
+        "through": "merged_up_to_token",
+        "through_steps": "merged_up_to_step",
+        "merged_tokens": "tokens_in_all_merges",
+        "called_tokens": "tokens_at_last_call",
+        "answered": "last_answered_round",
+        "dropped": "last_dropped_number",
+        "told": "last_news_number",
+        "told_s": "last_news_s",
+        "due_s": "next_check_s",
+        "since_s": "gone_since_s",
+        "came_s": "first_joined_s",
+        "began_s": "life_began_s",
+        "outliers": "outliers_in_a_row",
+        "arrive_s": "call_to_arrival_s",
+    },
+    "Schedule": {
+        "num_counted": "num_trusted_live",
+        "num_apart": "num_past_gap",
+    },
+    "Track": {
+        "counts": "is_trusted_live",
+        "thresholds": "due_at_step",
+        "missed": "due_after_return_steps",
+        "apart_at": "gap_ends_at_step",
+    },
+}
+"""For each type in `core/method/`, the fields that were renamed since Atoll 0.6: {old: new}."""
+
 
 def saved_state(snapshot: Snapshot) -> SyncerState:
     """The core's state in a snapshot. Raises OtherVersion."""
     try:
         fields = msgspec.msgpack.decode(snapshot.core)
         is_from_0_6 = "workload" not in fields
-        packed = msgspec.msgpack.encode(_move_fields(fields)) if is_from_0_6 else snapshot.core
+        if is_from_0_6:
+            fields = _rename_method_fields(_move_fields(fields))
+        packed = msgspec.msgpack.encode(fields) if is_from_0_6 else snapshot.core
         state: SyncerState = unpack("SyncerState", packed)
     except (RecordError, msgspec.DecodeError, KeyError, TypeError) as error:
         raise uses_removed_feature(snapshot_name(snapshot.entry), error) from error
@@ -66,6 +127,25 @@ def _move_fields(old: dict[str, Any]) -> dict[str, Any]:
         "workload": old | {"lives": members, "num_compared": old["tally"].get("compared", 0)},
         "clocks": {name: site.get("clocks", {}) for name, site in old["sites"].items()},
     }
+
+
+def _rename_method_fields(old: dict[str, Any]) -> dict[str, Any]:
+    """Apply `_METHOD_RENAMES`. This makes copies, since the workload shares some of the dicts."""
+
+    def renamed(type_name: str, fields: dict[str, Any]) -> dict[str, Any]:
+        new_names = _METHOD_RENAMES[type_name]
+        return {new_names.get(name, name): value for name, value in fields.items()}
+
+    state = renamed("MethodState", old)
+    state["fragments"] = [renamed("Fragment", fragment) for fragment in old["fragments"]]
+    for fragment in state["fragments"]:
+        if fragment.get("round"):
+            fragment["round"] = renamed("Round", fragment["round"])
+    members = {name: renamed("Member", each) for name, each in old["roster"]["members"].items()}
+    state["roster"] = old["roster"] | {"members": members}
+    tracks = {name: renamed("Track", each) for name, each in old["schedule"]["tracks"].items()}
+    state["schedule"] = renamed("Schedule", old["schedule"]) | {"tracks": tracks}
+    return state
 
 
 def _add_datasets(state: WorkloadState) -> None:

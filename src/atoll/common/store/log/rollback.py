@@ -87,7 +87,7 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
                 next_version,
                 merged_tokens=old_fragment.merged_tokens,
                 reason=Reason("rollback", f"back to snapshot {snapshot.entry}"),
-                spent=old_fragment.spent,
+                spent=old_fragment.merged_length,
             )
             facts.append(NewVersion(merge, stored))
     except BaseException:
