@@ -490,7 +490,9 @@ def _expect_last_work(world: World, storm: Storm) -> None:
     step_s = max(node.spec.step_s for node in nodes)
     world.run_for(50.0 * storm.slower)  # the last evaluation or restart is over by then
     state = world.syncer.core.state
-    counted = [member for member in state.roster.live() if state.workload.life_of(member).unmerged]
+    counted = [
+        member for member in state.roster.live() if state.workload.life_of(member).unmerged_work
+    ]
     world.syncer.tell(StopAsked("enough"))
     world.run_until(
         lambda: not state.proposed_phase, math.inf

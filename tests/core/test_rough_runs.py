@@ -143,7 +143,7 @@ def check_lives(state: SyncerState) -> None:
             and max(member.merged_up_to_token) <= member.tokens
         )
     assert max(fragment.merged_tokens for fragment in state.fragments) <= state.trained_tokens
-    held = [lease.block for leases in book.by_life.values() for lease in leases]
+    held = [lease.first_block for leases in book.by_life.values() for lease in leases]
     assert len({*held, *book.returned}) == len(held) + len(book.returned), "leased twice"
     assert book.by_life.keys() <= {member.incarnation for member in members}
 

@@ -222,7 +222,7 @@ def test_last_work_of_a_site_that_is_killed_while_it_leaves_is_kept() -> None:
     syncer.wait(20.0)
     assert (
         syncer.fragment().has(pseudo_gradient.id)
-        and not syncer.core.state.workload.missing["b"].is_done
+        and not syncer.core.state.workload.missing["b"].wont_return
     )
 
 
@@ -271,7 +271,7 @@ def test_only_the_last_lease_of_a_site_that_left_in_order_is_read_again() -> Non
     run["b"].leave()
     run.until(lambda: run["b"].over_code == "left")
     run.go(1.0)["b"].revive()
-    assert run.go(5.0)["b"].step and run.syncer.state.workload.leases.repeats == 8
+    assert run.go(5.0)["b"].step and run.syncer.state.workload.leases.repeated_samples == 8
 
 
 @pytest.mark.parametrize("rounds", [1, 3])

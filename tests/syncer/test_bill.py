@@ -38,7 +38,10 @@ def test_sites_count_while_they_are_in_the_run_and_downtime_counts_too(
     for hours[0], learners in ((2, ["lab", "guest"]), (3, ["lab"])):
         everybody.return_value = [SimpleNamespace(name=name) for name in learners]
         first.charge()
-    driver.run.state.workload.sites = {"box": TrustedSite(work=3.0), "lab": TrustedSite(work=1.0)}
+    driver.run.state.workload.sites = {
+        "box": TrustedSite(merged_work=3.0),
+        "lab": TrustedSite(merged_work=1.0),
+    }
     driver.wall_clock_s = clock.time
     saved, account = context.log.usage, first.account()
     assert (saved.cost, saved.price_per_hour) == (2 + 11 + 2, 11)

@@ -173,7 +173,7 @@ class TrainedSamples:
         `book` is the syncer's account of the leases. A block is done if it was handed out, and is
         neither still leased nor returned to be handed out again.
         """
-        done = set(range(book.num_dealt)).difference(book.returned)
+        done = set(range(book.first_new_block)).difference(book.returned)
         for leases in book.by_life.values():
             for lease in leases:
                 done.difference_update(lease.blocks)

@@ -158,7 +158,7 @@ class PlayedJob:
         world.run_until(self._has_seen_enough, math.inf)
         if not self._is_ending():
             tokens_per_s = sum(self._tokens_per_s(spec) for spec in self._counted_sites())
-            tokens_left = state.workload.length.total(world.run) - state.workload.progress
+            tokens_left = state.workload.length.total(world.run) - state.workload.trained_work
             self.skipped_s = max(0.0, tokens_left) / tokens_per_s
             world.syncer.tell(StopAsked("the rest is extrapolated"))
         # The end of the run gets further events, so that it is simulated even after the limit.

@@ -114,10 +114,10 @@ class Bill:
             before = self._earlier.sites.get(name, SiteAccount())
             now = current.get(name)  # None if the site only took part before the log was lost
             work_per_s = before.work_per_s
-            if now and now.timed_s:  # its speed has been measured in this run
-                work_per_s = now.timed_work / now.timed_s
+            if now and now.timed_duration_s:  # its speed has been measured in this run
+                work_per_s = now.timed_work / now.timed_duration_s
             sites[name] = SiteAccount(
-                work=before.work + (now.work if now else 0.0),
+                work=before.work + (now.merged_work if now else 0.0),
                 work_per_s=work_per_s,
                 cost=self._site_costs.get(name, 0.0),
                 price_per_hour=prices.get(name, 0.0),

@@ -56,7 +56,7 @@ def test_site_that_hangs_is_stopped_for_a_restart_and_the_others_go_on() -> None
     run["b"].stall(FOR_EVER_S)
     run.go(32 * MINUTE_S)
     assert stopped(run) == {"b": HUNG} and run.syncer.state.phase == TRAINING
-    assert not run.syncer.state.workload.missing["b"].is_done
+    assert not run.syncer.state.workload.missing["b"].wont_return
 
 
 @pytest.mark.parametrize("thin", ["b", "ab"])

@@ -18,7 +18,7 @@ def granted(book: LeaseBook, life: int, span: int = 1) -> int:
     """Grant a lease and save it. Returns its first block."""
     lease = book.grant(life, span, takes_leftovers=span == 1)
     book.saved(lease.number, life, lease.blocks)
-    return lease.block
+    return lease.first_block
 
 
 def test_lives_get_different_blocks_and_passes_follow_each_other() -> None:
@@ -55,7 +55,7 @@ def test_lease_is_done_when_the_step_that_began_the_next_is_merged() -> None:
     book.begin(1, 2, step=5)
     book.begin(1, 2, step=6)
     assert book.merged_by(1, 4) == []
-    assert [lease.block for lease in book.merged_by(1, 5)] == [0]
+    assert [lease.first_block for lease in book.merged_by(1, 5)] == [0]
 
 
 def test_blocks_of_a_life_that_ends_are_granted_first_and_begun_ones_are_counted() -> None:
@@ -65,7 +65,7 @@ def test_blocks_of_a_life_that_ends_are_granted_first_and_begun_ones_are_counted
     book.begin(1, 1, step=1)
     book.give_back(1)
     assert [granted(book, 2) for _ in range(3)] == [0, 2, 3]
-    assert book.repeats == 10
+    assert book.repeated_samples == 10
 
 
 @given(
@@ -92,7 +92,7 @@ def test_snapshot_and_log_lose_no_block_and_hold_none_twice(
             restored = copy.deepcopy(book)
     for kept in (book, restored):
         held = [at for leases in kept.by_life.values() for lease in leases for at in lease.blocks]
-        assert sorted([*held, *kept.returned, *done]) == list(range(book.num_dealt))
+        assert sorted([*held, *kept.returned, *done]) == list(range(book.first_new_block))
 
 
 def test_reader_goes_through_its_leases_and_returns_less_if_they_run_out() -> None:

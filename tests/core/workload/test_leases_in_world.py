@@ -29,8 +29,8 @@ def leases_of(run: Run) -> list[Lease]:
 def first_pass_is_over(run: Run) -> bool:
     """Whether all items of the first pass are merged into every fragment."""
     book = book_of(run)
-    ahead = [*book.returned, *(lease.block for lease in leases_of(run))]
-    return book.epoch > 0 and min(ahead) * book.size >= ITEMS
+    ahead = [*book.returned, *(lease.first_block for lease in leases_of(run))]
+    return book.epoch > 0 and min(ahead) * book.block_size >= ITEMS
 
 
 def unmerged_items(run: Run) -> list[int]:
@@ -55,7 +55,7 @@ def test_without_failures_every_item_of_a_pass_is_trained_once() -> None:
     run.until(lambda: first_pass_is_over(run), 300.0)
     assert times_trained(run) == [1] * ITEMS
     assert unmerged_items(run) == []
-    assert book_of(run).repeats == 0
+    assert book_of(run).repeated_samples == 0
     steps = sum(node.step for node in run.world.learners.values())
     assert sum(node.repeats for node in run.world.learners.values()) <= 2 * SAMPLES_PER_STEP, steps
 
@@ -68,7 +68,7 @@ def test_unmerged_items_of_a_killed_learner_are_trained_by_others() -> None:
     assert any(lease.is_begun for lease in book_of(run).held_by(run["b"].core.state.incarnation))
     run.until(lambda: first_pass_is_over(run), 400.0)
     num_again = times_trained(run).count(2)
-    assert 0 < num_again <= book_of(run).repeats < num_again + DATA["lease_items"]
+    assert 0 < num_again <= book_of(run).repeated_samples < num_again + DATA["lease_items"]
     assert set(times_trained(run)) == {1, 2}
     assert unmerged_items(run) == []
 
@@ -99,7 +99,7 @@ def test_lost_grants_are_sent_again() -> None:
         before = node.repeats
         run.until(lambda node=node: bool(node.core.state.run.leases), 30.0)  # type: ignore[misc]
         assert node.repeats - before < 30 * SAMPLES_PER_STEP
-    assert book_of(run).num_dealt > 10
+    assert book_of(run).first_new_block > 10
 
 
 def test_learner_without_a_link_repeats_its_data() -> None:
@@ -134,7 +134,7 @@ def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
         leases,
     ) in syncer.snapshot.workload.leases.by_life.items():  # only grants are written at once
         syncer.snapshot.workload.leases.by_life[life] = [
-            Lease(at.number, at.block, True) for at in leases
+            Lease(at.number, at.first_block, True) for at in leases
         ]
     syncer.kill()
     run.world.syncer.start()
@@ -173,4 +173,4 @@ def test_run_that_continues_another_leaves_out_the_rows_that_were_read() -> None
     run.go(1.5).world.syncer.kill()
     run.world.syncer.start()
     book = book_of(run.go(1.0))
-    assert book.num_dealt * book.size >= ITEMS // 2 and not book.returned
+    assert book.first_new_block * book.block_size >= ITEMS // 2 and not book.returned

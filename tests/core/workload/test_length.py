@@ -197,7 +197,7 @@ def test_founder_that_reads_the_most_rows_sets_the_length_and_the_step() -> None
     run = Run()
     run.join("a", steps_of(40))
     news = run.join("b", steps_of(40, batch_size=16))
-    assert (run.core.state.workload.length.planned, news.run.budget) == (640, 40)
+    assert (run.core.state.workload.length.work_in_configs, news.run.budget) == (640, 40)
 
 
 @pytest.mark.parametrize("run", [{}, {"budget_steps": 40}])
@@ -221,7 +221,7 @@ def test_nobody_changes_a_run_in_which_a_founder_trains(events: list[tuple[str, 
     run = begun(REEFS)
     for name, job in events:
         run.crash(name) if job == "crash" else run.join(name, job)
-    assert (run.steps, run.core.state.workload.length.planned) == (300, 2400)
+    assert (run.steps, run.core.state.workload.length.work_in_configs) == (300, 2400)
     assert not run.news["a"].refused
 
 
@@ -237,14 +237,14 @@ def test_expected_site_is_only_a_founder_while_the_run_waits(comes_s: int, rows:
     run.go(0.001)["c"].kill()
     before = run.go(comes_s).syncer.status()["share_trained"]
     run["c"].revive()
-    assert run.go(5).syncer.state.workload.length.planned == rows
+    assert run.go(5).syncer.state.workload.length.work_in_configs == rows
     assert (run.syncer.status()["share_trained"] > before) == (rows == 8000)
 
 
 def test_user_lengthens_a_run_by_editing_its_config() -> None:
     run = begun(steps_of(40))
     assert run.join("a", steps_of(80, batch_size=64)).run.budget == 80
-    assert run.steps == 80 and run.core.state.workload.length.planned == 640, (
+    assert run.steps == 80 and run.core.state.workload.length.work_in_configs == 640, (
         "steps keep their size"
     )
 
@@ -298,7 +298,7 @@ def test_trainer_beside_a_whole_loop_ends_the_run_whichever_comes_first() -> Non
         for name, job in zip("ab", order, strict=True):
             run.join(name, job)
         length = run.core.state.workload.length
-        assert length.total(run.core.run) == 320 and not length.ends_with_loops(run.core.run)
+        assert length.total(run.core.run) == 320 and not length.loops_end_the_run(run.core.run)
 
 
 def test_first_sites_checkpoint_leaves_only_the_rest_to_train() -> None:
@@ -321,7 +321,7 @@ def test_checkpoint_only_counts_if_the_run_begins_with_its_weights() -> None:
     run.tell(ev.RetireAsked("a"))
     for fragment in range(run.core.settings.P):
         run.tell(ev.InitialStored(fragment, "digest"))
-    assert (run.core.state.phase, run.core.state.workload.length.resumed, run.steps) == (
+    assert (run.core.state.phase, run.core.state.workload.length.work_in_checkpoint, run.steps) == (
         TRAINING,
         0,
         200,

@@ -22,7 +22,7 @@ from atoll.core.explain import Audience, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import Outcome
 from atoll.core.syncer.status import CoreStatus
-from atoll.core.workload.seats import ENOUGH
+from atoll.core.workload.tolerance import ENOUGH
 
 UNKNOWN_SHARE = "an unknown share of the run's training"
 

@@ -137,7 +137,7 @@ def _missing_cause(state: SyncerState, missing: dict[str, str]) -> dict[str, Aff
     if were_told_to_exit:
         return {}
     is_any_here = any(member.state != AWAY for member in state.roster.everybody())
-    has_any_finished = any(site.has_finished for site in state.workload.sites.values())
+    has_any_finished = any(site.has_loop_ended for site in state.workload.sites.values())
     return {MISSING if is_any_here or has_any_finished else ALL_MISSING: missing}
 
 

@@ -44,12 +44,16 @@ def check_restored(settings: ProtocolSettings, run: RunSettings, state: SyncerSt
     """Raise SettingsError if P or the data settings differ from those in a restored state."""
     wanted = _new_lease_book(run)
     leases = state.workload.leases
-    # If `leases.data` is set, the sizes came from a site's dataset and not from the settings.
-    book = LeaseBook() if leases.data else leases
+    # With a `dataset_id`, the sizes came from a site's dataset and not from the settings.
+    book = LeaseBook() if leases.dataset_id else leases
     for name, configured, saved in (
         ("P", settings.P, len(state.fragments)),
-        ("num_streams" if run.num_streams else "dataset_items", wanted.items, book.items),
-        ("lease_items", wanted.size, book.size),
+        (
+            "num_streams" if run.num_streams else "dataset_items",
+            wanted.dataset_size,
+            book.dataset_size,
+        ),
+        ("lease_items", wanted.block_size, book.block_size),
     ):
         if configured != saved:
             raise SettingsError(

@@ -163,9 +163,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "waiting_problem": problems.encode(waiting),
         "pause": pause,
         "remark": remark,
-        "has_whole_loops": state.workload.length.ends_with_loops(run),
+        "has_whole_loops": state.workload.length.loops_end_the_run(run),
         "listed": state.workload.listed,
-        "finished": [name for name, site in state.workload.sites.items() if site.has_finished],
+        "finished": [name for name, site in state.workload.sites.items() if site.has_loop_ended],
         "given_up": state.workload.given_up,
         "sync_interval": max(settings.H, state.needed_steps),
         "sync_interval_why": interval_why,
@@ -184,7 +184,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "seen": share_status.seen(state.workload, settings, run),
         "shares_left_s": share_status.left_s(state.workload, settings, run),
         "leases_held": total(map(len, leases.by_life.values())),
-        "repeated_items": leases.repeats,
+        "repeated_items": leases.repeated_samples,
         "data_pass": leases.epoch,
     }
 

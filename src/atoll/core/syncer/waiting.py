@@ -121,7 +121,7 @@ def _why_idle(
     return problems.SitesAwaited(
         tuple(names),
         left_s,
-        is_merging_paused=state.workload.held_since_s != NEVER,
+        is_merging_paused=state.workload.merging_paused_since_s != NEVER,
         can_remove=names[0] in state.workload.sites and shares.are_in_force(state.workload, run),
     )
 

@@ -49,13 +49,13 @@ def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejecti
 
 def _checksums_of(state: WorkloadState, member: MemberView) -> dict[int, str]:
     """A site's checksums since it joined, by their window's first batch."""
-    return state.life_of(member).samples
+    return state.life_of(member).checksums
 
 
 def _store_counts(state: WorkloadState, member: MemberView) -> None:
     """Store how many samples and tokens the site's process has trained on, for the summary."""
     site = state.sites[member.name]
-    site.process_rows = member.report.received.num_samples
+    site.process_samples = member.report.received.num_samples
     site.process_tokens = member.report.tokens_before + member.tokens
 
 
@@ -82,13 +82,13 @@ def _compare(state: WorkloadState, member: MemberView) -> MemberView | None:
         if checksum == received.checksum:
             return other
         num_different += 1
-    state.num_compared += num_different
+    state.num_batch_mismatches += num_different
     return None
 
 
 def _is_first_comparison(state: WorkloadState, member: MemberView, duplicate: MemberView) -> bool:
     """Whether no comparison has passed yet, and so little is trained that a restart is cheap."""
-    if state.num_compared:
+    if state.num_batch_mismatches:
         return False
     if state.is_in_first_half:
         return True
@@ -114,10 +114,12 @@ def trained_tokens(state: WorkloadState) -> int:
 
 def findings(state: WorkloadState) -> list[str]:
     """Lines for the run's summary: the samples at each site, and how the comparisons went."""
-    samples = {name: site.earlier_rows + site.process_rows for name, site in state.sites.items()}
+    samples = {
+        name: site.earlier_samples + site.process_samples for name, site in state.sites.items()
+    }
     counts = [f"{count:,} samples at {name}" for name, count in sorted(samples.items()) if count]
     lines = [f"the model has received {enumerated(counts)}"] if counts else []
-    if count := state.num_compared:
+    if count := state.num_batch_mismatches:
         lines.append(f"the sites' batches differed, as they should ({count:,} compared)")
     elif len(samples) > 1:
         lines.append("whether the sites' batches differ is unknown: none could be compared")

@@ -17,6 +17,17 @@ settings, and these sites in the order of their arrival:
 
 With the setting `data = "same"`, all of them have dataset A. With `data = "own"`, only matching
 fingerprints make two datasets the same, so c has its own, unless c replaces sites that are gone.
+
+Besides its ID, a `Dataset` has two fields:
+
+`declared_as` groups the sites by what their *commands* say, whatever the data turns out to be. Site
+d's is A, because its command names the same file as a's. `length.py` reads it, since by default a
+run only gets longer for data that the user has named differently.
+
+`is_verified` says that the ID rests on a fingerprint, or on `data = "same"`. It is false for c and
+e, whose IDs are only assumed. `TrustedSite.fingerprint` reads it, so that sites only have a joint
+share of non-IID data if their data is known to be the same. So does `joining.py`: with
+`data = "own"`, only verified data is leased.
 """
 
 from __future__ import annotations

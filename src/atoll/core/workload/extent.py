@@ -39,7 +39,7 @@ def expected(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
         return UNKNOWN
     whole_length = length.skipped(run) + length.total(run)  # before and after a resume
     steps_per_site = round(whole_length / step_size / num_sites)
-    if length.ends_with_loops(run):  # each site runs all of its script's steps
+    if length.loops_end_the_run(run):  # each site runs all of its script's steps
         steps_per_site = max(plan.job.total_steps for plan in plans)
     # Slow links lengthen the rounds. Ignore that while the links are still being measured.
     interval = state.view.interval
@@ -53,7 +53,7 @@ def _mean_step_size(state: WorkloadState, run: RunSettings) -> float:
     """The tokens or samples in a typical site's step, in the length's unit; 0 while unknown."""
     if run.unit == "tokens":
         return state.view.usual_step.tokens
-    step_sizes = [state.length.worth_of(plan) for plan in state.length.plans.values()]
+    step_sizes = [state.length.step_work_of(plan) for plan in state.length.plans.values()]
     return math.fsum(step_sizes) / max(1, len(step_sizes))
 
 
@@ -68,7 +68,7 @@ def remarks(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
 
 def _so_far(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Extent:
     """The extent of the work that is in the model."""
-    steps_by_site = [site.steps for site in state.sites.values() if site.steps]
+    steps_by_site = [site.merged_steps for site in state.sites.values() if site.merged_steps]
     merged_length = state.view.merged_length
     if not (steps_by_site and merged_length):
         return UNKNOWN
@@ -76,7 +76,9 @@ def _so_far(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
     versions = [fragment.version for fragment in state.view.fragments]
     rounds = total(versions) / len(versions)
     # A replacement has a new name but inherits a seat (`seats.py`), so it isn't a further site.
-    num_seated = len([seat for seat in state.seats.taken.values() if seat.site and seat.work])
+    num_seated = len(
+        [seat for seat in state.seats.taken.values() if seat.site and seat.merged_work]
+    )
     num_sites = min(len(steps_by_site), max(settings.M, num_seated))
     mean_steps = math.fsum(steps_by_site) / num_sites
     return _extent(state, num_sites, round(scale * mean_steps), round(scale * rounds))
@@ -84,6 +86,6 @@ def _so_far(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
 
 def _extent(state: WorkloadState, num_sites: int, steps: int, rounds: int) -> Extent:
     """An `Extent`, or `UNKNOWN` for reinforcement learning and GANs, which weren't measured."""
-    if state.first_training not in MEASURED_TRAINING:
+    if state.first_training_kind not in MEASURED_TRAINING:
         return UNKNOWN
     return Extent(state.trains_new_model, num_sites, steps, rounds)

@@ -44,7 +44,7 @@ MIN_STANDARD_ERRORS = 4.0
 class Signs:
     """The evidence about one site's data: its cosines and its losses."""
 
-    joined_at: int = 0
+    merged_work_at_join: int = 0
     """How much of the run's length was merged when the site first joined."""
     cosines: list[float] = field(default_factory=list)
     """For each merge, the cosine between this site's update and the other sites' updates."""
@@ -52,7 +52,7 @@ class Signs:
     """How many losses the site has reported in all."""
     losses: list[float] = field(default_factory=list)
     """The site's latest losses."""
-    lowest: list[float] = field(default_factory=list)
+    lowest_losses: list[float] = field(default_factory=list)
     """For each entry of `losses`, the lowest loss of any site at that time."""
 
     @property
@@ -65,7 +65,7 @@ class Signs:
         if loss not in self.losses[-1:]:
             self.num_losses += 1
             self.losses = [*self.losses, loss][-NUM_KEPT_LOSSES:]
-            self.lowest = [*self.lowest, lowest][-NUM_KEPT_LOSSES:]
+            self.lowest_losses = [*self.lowest_losses, lowest][-NUM_KEPT_LOSSES:]
 
     def opposes(self, cosine: float) -> bool:
         """Add a merge's cosine. Returns whether this site's updates oppose the other sites'."""
@@ -80,11 +80,14 @@ class Signs:
 
         `merged` is how much of the run's `length` is in the model.
         """
-        if self.num_losses > NUM_KEPT_LOSSES and merged > self.joined_at + WATCHED_SHARE * length:
+        if (
+            self.num_losses > NUM_KEPT_LOSSES
+            and merged > self.merged_work_at_join + WATCHED_SHARE * length
+        ):
             return False  # the site is no longer watched
         # A slow site may lag, so compare each loss with the lowest loss `LAG_STEPS` reports ago.
         # The first reports have no earlier value, and use the first.
-        lagged = self.lowest[:1] * LAG_STEPS + self.lowest
+        lagged = self.lowest_losses[:1] * LAG_STEPS + self.lowest_losses
         gaps = [own - low for own, low in zip(self.losses, lagged, strict=False) if low < math.inf]
         noise = max(noise_of(self.losses), noise_of(best.losses))
         for count, margin in MARGINS.items():

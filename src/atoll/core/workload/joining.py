@@ -28,6 +28,7 @@ from atoll.core.reasons import ENDED, NO_LENGTH_YET, SUSPENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL
 from atoll.core.workload import (
+    arrivals,
     learning_rate,
     loop_conflicts,
     loop_seats,
@@ -61,7 +62,7 @@ class Before:
 
 def why_no_length(state: WorkloadState, run: RunSettings, report: LearnerReport) -> Reason | None:
     """Why a site can't join, if neither it nor the run says how long to train."""
-    if state.length.total(run) or state.length.has_whole_loops:
+    if state.length.total(run) or state.length.is_from_plain_loops:
         return None
     if report.learner in state.view.guests:
         return Reason(NO_LENGTH_YET, "this run has no length until a trusted site has joined")
@@ -99,7 +100,7 @@ def with_dataset(state: WorkloadState, name: str, plan: Plan, data_rule: str) ->
     # These sites have been admitted, but the records of their joins aren't applied yet.
     joining = {other: Plan.from_record(fields) for other, fields in view.joining().items()}
     plans = {other: site.plan for other, site in state.sites.items()} | joining
-    finished = [other for other, site in state.sites.items() if site.has_finished]
+    finished = [other for other, site in state.sites.items() if site.has_loop_ended]
     here = [member.name for member in view.trusted()]
     expected = {*here, *joining, *state.listed, *finished} - {name}
     # The joining site's own earlier plan comes first, so that it keeps its dataset if it can.
@@ -152,7 +153,7 @@ def _decisions_for(
     if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
         # The sites divide a stream. If this site is an extra one, it starts after what was read.
         reported = [member.report.received.stream_position for member in state.view.trusted()]
-        logged = state.seats.rows.values()
+        logged = state.seats.stream_positions.values()
         fields["furthest_row"] = str(max([0, *reported, *logged]))
     if plan is not None and plan.assignment.reading == "leased":
         fields |= _lease_fields(state, settings, run, plan, situation.others.values())
@@ -172,9 +173,9 @@ def _lease_fields(
     job, assignment, book = plan.job, plan.assignment, state.leases
     step_size = math.ceil(job.data.samples_in_batch(job.replicas) * assignment.accumulation)
     fields = {"lease_items": str(lease_size(job.data.num_rows, step_size, settings.M))}
-    old_dataset_id = book.data  # of the dataset that the run has been leasing out, if any
+    old_dataset_id = book.dataset_id  # of the dataset that the run has been leasing out, if any
     is_old_data_unused = bool(old_dataset_id) and not any(map(book.is_for, [plan, *others]))
-    if is_old_data_unused and not state.length.adds_up and run.data_rule != "own":
+    if is_old_data_unused and not state.length.has_several_datasets and run.data_rule != "own":
         fields["replaces_data"] = "yes"  # the user has changed or fixed the dataset
     if run.share_skipped:  # the earlier run has read the first samples
         all_steps = (run.budget_steps * assignment.division) or assignment.steps
@@ -215,7 +216,9 @@ def finish_join(
     if shares.sites_with_shares(state, run) and not before.had_shares:
         out.note("non-iid", share_status.describe_weighting(state, run))
     # One of the first M sites may bring non-IID data late. The run then grows to make room for it.
-    is_expected = before.is_new_site and not life.in_place_of and state.num_joined <= settings.M
+    is_expected = (
+        before.is_new_site and not life.in_place_of and arrivals.num_joined(state) <= settings.M
+    )
     if is_expected and shares.are_in_force(state, run):
         merges.make_up_for_shares(state, settings, run, state.non_iid_why, out)
     if before.is_new_process and state.view.phase not in (ENDED, SUSPENDED):

@@ -21,6 +21,7 @@ import math
 
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import TRAINING
+from atoll.core.workload import arrivals
 from atoll.core.workload.shares import data_key, expected_sites, may_be_non_iid, shares_among
 from atoll.core.workload.state import WorkloadState
 
@@ -42,12 +43,12 @@ def is_second_half_reserved(
         return False
     if state.view.now_s >= state.view.new_site_s + run.max_away_s:  # it has waited long enough
         return False
-    if state.length.ends_with_loops(run):  # scripts that run to their own end can't be paused
+    if state.length.loops_end_the_run(run):  # scripts that run to their own end can't be paused
         return False
     if state.given_up:  # a site's command has failed for good, so its data won't come
         return False
     half = state.length.total(run) // 2
-    return 0 < half <= state.progress and _is_data_awaited(state, settings, run)
+    return 0 < half <= state.trained_work and _is_data_awaited(state, settings, run)
 
 
 def _is_data_awaited(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> bool:
@@ -56,7 +57,7 @@ def _is_data_awaited(state: WorkloadState, settings: ProtocolSettings, run: RunS
     is_undecided = may_be_non_iid(state, run)
     if is_undecided and _looks_iid(state, known):
         return False
-    if state.num_to_come(settings.M):  # some of the M expected sites haven't joined
+    if arrivals.num_to_come(state, settings.M):  # some of the M expected sites haven't joined
         return True
     has_extra_sites = len(state.view.processes) > settings.M  # the run doesn't wait for those
     if not is_undecided or has_extra_sites:
@@ -71,7 +72,7 @@ def sites_with_known_data(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings
 ) -> list[str]:
     """The sites that have taken enough steps for their losses to reveal non-IID data."""
-    step_size: float = state.length.size_of(0)  # the samples in the largest step
+    step_size: float = state.length.step_work(0)  # the samples in the largest step
     if run.unit == "tokens":
         members = state.view.roster.everybody()
         step_size = max([1.0, *(member.tokens / member.step for member in members if member.step)])
@@ -80,7 +81,7 @@ def sites_with_known_data(
     enough = min(REVEALING_STEPS, run_steps / (4 * settings.M))
     reported = {member.name: member.own_steps for member in state.view.trusted()}
     sites = expected_sites(state).items()
-    return [name for name, site in sites if max(site.steps, reported.get(name, 0)) >= enough]
+    return [name for name, site in sites if max(site.merged_steps, reported.get(name, 0)) >= enough]
 
 
 def _looks_iid(state: WorkloadState, known: list[str]) -> bool:
@@ -94,24 +95,24 @@ def _looks_iid(state: WorkloadState, known: list[str]) -> bool:
 def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> int:
     """How much longer than planned the run has to be, for every dataset to get its share.
 
-    Returns the present `length.extra` if the run can't or needn't grow further.
+    Returns the present `length.extra_work` if the run can't or needn't grow further.
     """
     length, sites = state.length, expected_sites(state)
     shares = shares_among(sites, state, settings, run)
     counted: dict[str, float] = {}  # the merged work that has counted, by dataset
     for name, site in sites.items():
         key = data_key(name, site, run)
-        counted_steps = site.counted
-        counted[key] = counted.get(key, 0.0) + counted_steps * length.size_of(site.step_size)
+        counted[key] = counted.get(key, 0.0) + site.counted_steps * length.step_work(site.step_size)
     all_counted = math.fsum(counted.values())
     stays_in_training = state.view.phase == TRAINING and not state.view.proposed_phase
-    if not stays_in_training or not all_counted or length.ends_with_loops(run):
-        return length.extra
+    if not stays_in_training or not all_counted or length.loops_end_the_run(run):
+        return length.extra_work
     # A run doesn't grow for a latecomer whose own data the user hasn't declared.
     if not all(length.may_grow_for(name, site.plan, run) for name, site in sites.items()):
-        return length.extra
+        return length.extra_work
     # With equal shares and work of 200 and 50, 100 is balanced. The other 150 is added.
     balanced = min(amount / shares[key] for key, amount in counted.items())
     merged = state.view.merged_length
     surplus = round(merged * (1 - balanced / all_counted))
-    return surplus if surplus > length.extra + NEGLIGIBLE * length.total(run) else length.extra
+    has_grown = surplus > length.extra_work + NEGLIGIBLE * length.total(run)
+    return surplus if has_grown else length.extra_work

@@ -118,7 +118,7 @@ def _factor(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
 
 def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune of a kind for which the formula has been measured."""
-    if not state.first_training or state.trains_new_model:  # unknown, or not a fine-tune
+    if not state.first_training_kind or state.trains_new_model:  # unknown, or not a fine-tune
         return False
     has_placeholders = any(
         state.plan_of(member).assignment.batch in PLACEHOLDER_RULES
@@ -128,7 +128,8 @@ def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
         return False  # each site takes all of the config's steps, on whole batches
     # A later site may say NEW_MODEL, but its weights have been replaced with the run's.
     return all(
-        state.life_of(member).training in (FINE_TUNE, NEW_MODEL) for member in state.view.trusted()
+        state.life_of(member).training_kind in (FINE_TUNE, NEW_MODEL)
+        for member in state.view.trusted()
     )
 
 

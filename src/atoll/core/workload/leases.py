@@ -57,11 +57,11 @@ def lease_size(num_samples: int, step_samples: int, num_sites: int) -> int:
 
 @dataclass(slots=True)
 class Lease:
-    """Consecutive blocks that one life holds: `num_blocks` of them, starting at `block`."""
+    """Consecutive blocks that one life holds."""
 
     number: int
     """Identifies the lease. Numbers count up over all sites, in the order of the grants."""
-    block: int
+    first_block: int
     is_saved: bool = False
     """Whether the grant is on disk. The site only hears of the lease then."""
     is_begun: bool = False
@@ -73,53 +73,53 @@ class Lease:
     @property
     def blocks(self) -> range:
         """The numbers of the lease's blocks."""
-        return range(self.block, self.block + self.num_blocks)
+        return range(self.first_block, self.first_block + self.num_blocks)
 
 
 @dataclass(slots=True)
 class LeaseBook:
     """The syncer's record of all leases on one dataset."""
 
-    items: int = 0
+    dataset_size: int = 0
     """The samples (or whole streams) in the dataset; 0 if the run hands out no data."""
-    size: int = 0
+    block_size: int = 0
     """The samples in a block."""
-    data: str = ""
+    dataset_id: str = ""
     """The dataset's ID; empty if the run file names the dataset."""
-    num_dealt: int = 0
-    """The number of the first new block. Blocks are numbered over all epochs."""
+    first_new_block: int = 0
+    """The first block that has never been handed out. Blocks are numbered over all epochs."""
     returned: list[int] = field(default_factory=list)
-    """The blocks below `num_dealt` that are free to be handed out, in ascending order."""
+    """The blocks below `first_new_block` that are free to be handed out, in ascending order."""
     by_life: dict[int, list[Lease]] = field(default_factory=dict)
     """The leases that aren't done, by the number of the life that holds them."""
     next_number: int = 1
     """The number that the next lease gets."""
-    repeats: int = 0
+    repeated_samples: int = 0
     """The samples in blocks that were returned after a site had begun them."""
 
     def is_for(self, plan: Plan | None) -> bool:
         """Whether a site with this plan can read these leases."""
-        if not self.data:  # any site can read a dataset that the run file names
-            return self.items > 0
+        if not self.dataset_id:  # any site can read a dataset that the run file names
+            return self.dataset_size > 0
         if plan is None or plan.assignment.reading != "leased":
             return False
-        return plan.dataset.id == self.data and plan.job.data.num_rows == self.items
+        return plan.dataset.id == self.dataset_id and plan.job.data.num_rows == self.dataset_size
 
     @property
     def blocks_per_epoch(self) -> int:
         """The blocks in one epoch. The last block may be short."""
-        return ceil_div(self.items, self.size)
+        return ceil_div(self.dataset_size, self.block_size)
 
     @property
     def epoch(self) -> int:
         """The epoch from which new blocks are being handed out, counted from 0."""
-        return self.num_dealt // self.blocks_per_epoch if self.items else 0
+        return self.first_new_block // self.blocks_per_epoch if self.dataset_size else 0
 
     def positions_of(self, blocks: range) -> range:
         """The positions in the endless order that these blocks cover. They must be of one epoch."""
         epoch, first = divmod(blocks.start, self.blocks_per_epoch)
-        one_epoch = range(epoch * self.items, (epoch + 1) * self.items)
-        return one_epoch[first * self.size : (first + len(blocks)) * self.size]
+        one_epoch = range(epoch * self.dataset_size, (epoch + 1) * self.dataset_size)
+        return one_epoch[first * self.block_size : (first + len(blocks)) * self.block_size]
 
     def blocks_per_lease(self, plan: Plan | None) -> int:
         """How many blocks a site gets at once, so that its leases begin and end with its batches.
@@ -130,11 +130,11 @@ class LeaseBook:
             return 1
         batch = plan.job.data.samples_in_batch(plan.job.replicas)
         if batch == int(batch):  # a sampler that packs samples only has an average batch size
-            aligned = math.lcm(int(batch), self.size)
+            aligned = math.lcm(int(batch), self.block_size)
             if aligned <= MOST_BATCHES * batch:
-                return aligned // self.size
+                return aligned // self.block_size
         # Blocks and batches can't be lined up, so just make the lease long enough.
-        return math.ceil(FEWEST_STEPS * batch / self.size)
+        return math.ceil(FEWEST_STEPS * batch / self.block_size)
 
     def held_by(self, life: int) -> list[Lease]:
         """A life's leases, the oldest first."""
@@ -160,8 +160,8 @@ class LeaseBook:
         if blocks is None and returned and takes_leftovers:
             blocks = self._group_of(self.returned[0], 1)
         if blocks is None:
-            blocks = self._group_of(self.num_dealt, num_blocks)
-            if blocks.start < self.num_dealt:  # part of that group is taken, so use the next
+            blocks = self._group_of(self.first_new_block, num_blocks)
+            if blocks.start < self.first_new_block:  # part of that group is taken, so use the next
                 blocks = self._group_of(blocks.stop, num_blocks)
         return self._hold(life, Lease(self.next_number, blocks.start, num_blocks=len(blocks)))
 
@@ -210,14 +210,14 @@ class LeaseBook:
         for lease in self.by_life.pop(life, ()):
             self.returned = sorted([*self.returned, *lease.blocks])
             if lease.is_begun:
-                self.repeats += len(self.positions_of(lease.blocks))
+                self.repeated_samples += len(self.positions_of(lease.blocks))
 
     def _hold(self, life: int, lease: Lease) -> Lease:
         """Enter a new lease in the book."""
-        if lease.block < self.num_dealt:  # it has returned blocks
+        if lease.first_block < self.first_new_block:  # it has returned blocks
             self.remove(lease.blocks)
-        self.returned += range(self.num_dealt, lease.block)  # skipped to align it
-        self.num_dealt = max(self.num_dealt, lease.blocks.stop)
+        self.returned += range(self.first_new_block, lease.first_block)  # skipped to align it
+        self.first_new_block = max(self.first_new_block, lease.blocks.stop)
         self.next_number = lease.number + 1
         self.by_life.setdefault(life, []).append(lease)
         return lease
@@ -225,7 +225,7 @@ class LeaseBook:
 
 def fields_of(lease: Lease) -> dict[str, str]:
     """A lease's blocks, as fields for a record in the log."""
-    return {"block": str(lease.block), "blocks": str(lease.num_blocks)}
+    return {"block": str(lease.first_block), "blocks": str(lease.num_blocks)}
 
 
 def blocks_in(fields: dict[str, str]) -> range:

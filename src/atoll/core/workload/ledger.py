@@ -10,13 +10,14 @@ complete. Nothing here changes the state. There are three amounts, usually in sa
 `count` first picks one of four modes, by the run's data and length (`_mode_of`):
 
     mode            when                                       each dataset is due
-    pooled          the usual case: the same or similar data   nothing: only the total counts
-    pooled_epochs   epochs over own datasets, declared IID     nothing, but all sites must join
+    total           the usual case: the same or similar data   nothing: only the total counts
+    total_epochs    epochs over own datasets, declared IID     nothing, but all sites must join
     by_epochs       epochs over the sites' own datasets        its epochs
     by_share        non-IID data, with set shares or steps     its share of the length (`shares.py`)
 
-A surplus on one dataset doesn't make up for another. By epochs, with 3 epochs over 800 and 400
-samples:
+The *pool* is the part of the length that isn't due from a particular dataset, so that any site may
+train it. A surplus on one dataset goes to the pool, and doesn't make up for another dataset. By
+epochs, with 3 epochs over 800 and 400 samples, the pool is empty:
 
                   due     merged   trained
     a's dataset   2,400   2,300    2,400     a stops, and waits for the run
@@ -35,14 +36,15 @@ from dataclasses import dataclass
 from typing import Literal
 
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.workload import loops, shares
-from atoll.core.workload.seats import ENOUGH, Seat
+from atoll.core.workload import arrivals, loops, shares
+from atoll.core.workload.seats import Seat
 from atoll.core.workload.state import WorkloadState
+from atoll.core.workload.tolerance import ENOUGH
 
 ROUNDING = 1e-6
 """The tolerance for rounding errors in sums of work."""
 LengthKind = Literal["known", "estimated", "unknown"]
-CountingMode = Literal["pooled", "pooled_epochs", "by_epochs", "by_share"]
+CountingMode = Literal["total", "total_epochs", "by_epochs", "by_share"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +89,7 @@ class Count:
 
     @property
     def is_pool_trained(self) -> bool:
-        """Whether the *pool* is trained: the part of the length that any site may train."""
+        """Whether the part of the length that any site may train is trained."""
         if self.whole.due <= 0:  # the run has no length yet
             return False
         if self.datasets and self._pool_due < 1:  # the pool is only a rounding error
@@ -97,7 +99,7 @@ class Count:
 
     @property
     def _pool_due(self) -> float:
-        """The part of the length that belongs to no dataset. In a pooled run, that is all of it."""
+        """The part of the length that belongs to no dataset. All of it, if none is counted."""
         return max(0.0, self.whole.due - math.fsum(each.due for each in self.datasets))
 
     def _done_on_datasets(self, by_dataset: Iterable[float]) -> float:
@@ -124,11 +126,11 @@ def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) ->
     if kind := loops.kind_of(state, run):
         return _count_loops(state, settings, run, kind)
     length, mode = state.length, _mode_of(state, run)
-    whole = Amounts(due=length.total(run), merged=state.view.merged_length, trained=state.progress)
-    if mode == "pooled":
+    whole = Amounts(due=length.total(run), merged=state.view.merged_length, trained=state.trained_work)
+    if mode == "total":
         return Count(whole, length="known" if whole.due else "unknown")
 
-    unseen = tuple(state.unseen(settings.M))
+    unseen = tuple(arrivals.never_joined(state, settings.M))
     datasets: tuple[Amounts, ...] = ()
     if mode == "by_share":
         datasets = _datasets_by_share(state, settings, run, unseen)
@@ -138,7 +140,7 @@ def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) ->
     if not (unseen and _is_length_in_epochs(state, run)):
         return Count(whole, datasets, unseen)
     # Each site that has yet to join will add its epochs. Assume that its dataset is average.
-    unseen_due = len(unseen) * length.planned / len(length.by_dataset)
+    unseen_due = len(unseen) * length.work_in_configs / len(length.work_by_dataset)
     return Count(whole, datasets, unseen, unseen_due, length="estimated")
 
 
@@ -149,23 +151,23 @@ def _mode_of(state: WorkloadState, run: RunSettings) -> CountingMode:
         return "by_epochs" if is_in_epochs and not run.shares else "by_share"
     # The user declares own datasets with a setting, or with commands that name different data.
     is_declared = run.data_rule == "own" or (run.data_rule == "auto" and state.lists_own_data)
-    has_own_datasets = is_declared or state.length.adds_up
+    has_own_datasets = is_declared or state.length.has_several_datasets
     if not (is_in_epochs and has_own_datasets):
-        return "pooled"
-    return "pooled_epochs" if run.distribution == "iid" else "by_epochs"
+        return "total"
+    return "total_epochs" if run.distribution == "iid" else "by_epochs"
 
 
 def _is_length_in_epochs(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the configs count epochs, and the run file doesn't override their length."""
-    return bool(state.length.by_dataset) and not run.budget
+    return bool(state.length.work_by_dataset) and not run.budget
 
 
 def _datasets_by_share(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, unseen: tuple[str, ...]
 ) -> tuple[Amounts, ...]:
     """The amounts of each dataset, if each is due its share of the length."""
-    # What was added to the length for late data (`extra`) stays in the pool.
-    asked = state.length.total(run) - state.length.extra
+    # What was added to the length for late data stays in the pool.
+    asked = state.length.total(run) - state.length.extra_work
     dues = {key: asked * share for key, share in shares.shares_of(state, settings, run).items()}
     keys = {
         number: shares.data_key(seat.site, state.sites[seat.site], run)
@@ -199,7 +201,7 @@ def _is_wanted(state: WorkloadState, number: int, unseen: tuple[str, ...]) -> bo
 
 def _amounts_of(state: WorkloadState, due: float, numbers: tuple[int, ...]) -> Amounts:
     """The amounts of the seats with these numbers, added up."""
-    merged = math.fsum(state.seats.taken[number].work for number in numbers)
+    merged = math.fsum(state.seats.taken[number].merged_work for number in numbers)
     trained = math.fsum(loops.trained_in(state, number) for number in numbers)
     return Amounts(due, merged, trained, numbers)
 
@@ -215,7 +217,7 @@ def _count_loops(
 
     taken = tuple(sorted(state.seats.taken))
     has_own_data = kind == "own" or (state.lists_own_data and run.data_rule == "auto")
-    unseen = tuple(state.unseen(settings.M)) if has_own_data else ()
+    unseen = tuple(arrivals.never_joined(state, settings.M)) if has_own_data else ()
     datasets: tuple[Amounts, ...] = ()
     match kind:
         case "own":  # each seat runs one loop over its own dataset
@@ -269,9 +271,13 @@ def is_enough(
 
 def _step_size_of(state: WorkloadState, run: RunSettings, seat: Seat) -> float:
     """The work in one step of this seat, in the length's unit."""
-    return state.length.worth_of(seat.plan) if run.unit == "steps" else state.view.usual_step.tokens
+    return (
+        state.length.step_work_of(seat.plan)
+        if run.unit == "steps"
+        else state.view.usual_step.tokens
+    )
 
 
 def _has_stopped_early(state: WorkloadState, run: RunSettings, seat: Seat) -> bool:
     """Whether the seat's trainer stopped early. A plain loop's early end changes what is due."""
-    return seat.end is not None and seat.end.is_early and not state.length.ends_with_loops(run)
+    return seat.end is not None and seat.end.is_early and not state.length.loops_end_the_run(run)

@@ -49,7 +49,7 @@ the epochs of a new dataset, or leaves it alone.
 
 @dataclass(slots=True)
 class Length:
-    """A run's length. Only log records change it. The field names are stored in snapshots."""
+    """A run's length. Only log records change it."""
 
     plans: dict[str, Plan] = field(default_factory=dict)
     """The plans that determine the length, by site."""
@@ -57,45 +57,45 @@ class Length:
     """The names of the sites that joined with the role `FOUNDS`."""
     founded_s: float = 0.0
     """When the last founder joined, or training began if that was later."""
-    data: DataRule = "auto"
+    data_rule: DataRule = "auto"
     """What the user has said about the sites' data."""
     step_size: int = 0
     """The samples in the largest step of a founder; 0 if every step counts as 1."""
     config_step_size: int = 1
     """The samples in the largest step of a founder's config, before Atoll divided its batch."""
-    planned: int = 0
-    """The length that `plans` give."""
-    by_dataset: dict[str, int] = field(default_factory=dict)
+    work_in_configs: int = 0
+    """The length that the sites' configs (`plans`) ask for."""
+    work_by_dataset: dict[str, int] = field(default_factory=dict)
     """The samples in all epochs over each dataset, by `key_of`."""
-    resumed: int = 0
-    """How much of `planned` was already trained in the checkpoint from which the run begins."""
-    checkpoint: Plan = field(default_factory=Plan)
+    work_in_checkpoint: int = 0
+    """How much of that length was already trained in the checkpoint from which the run begins."""
+    checkpoint_plan: Plan = field(default_factory=Plan)
     """The plan of the site that loaded the run's initial weights."""
-    extra: int = 0
+    extra_work: int = 0
     """How much the run was lengthened for non-IID data that was behind (`late_data.py`)."""
-    has_whole_loops: bool = False
+    is_from_plain_loops: bool = False
     """Whether the length comes from plain loops alone, and from no trainer."""
 
     # ------------------------------------------------------------ how long the run is
     #
-    #     _asked   the run file's length, or else `planned`    1,000
-    #     skipped  trained before this run began                 400
-    #     extra    added for late non-IID data                    50
-    #     total    what this run trains                          650
+    #     _asked       the run file's length, or else `work_in_configs`    1,000
+    #     skipped      trained before this run began                         400
+    #     extra_work   added for late non-IID data                            50
+    #     total        what this run trains                                  650
 
     @property
-    def adds_up(self) -> bool:
+    def has_several_datasets(self) -> bool:
         """Whether the length has epochs over more than one dataset."""
-        return len(self.by_dataset) > 1
+        return len(self.work_by_dataset) > 1
 
-    def ends_with_loops(self, run: RunSettings) -> bool:
+    def loops_end_the_run(self, run: RunSettings) -> bool:
         """Whether the sites' loops end the run. Otherwise the run ends them."""
-        return self.has_whole_loops and not run.budget
+        return self.is_from_plain_loops and not run.budget
 
     def total(self, run: RunSettings) -> int:
         """How much this run has to train; 0 until it has a length."""
         asked = self._asked(run)
-        return asked - self.skipped(run) + self.extra if asked else 0
+        return asked - self.skipped(run) + self.extra_work if asked else 0
 
     def skipped(self, run: RunSettings) -> int:
         """How much an earlier run or a checkpoint has already trained.
@@ -103,32 +103,32 @@ class Length:
         This isn't part of `total`. Sites and users see it added to both the length and the
         progress, so that schedules continue where they were.
         """
-        if self.ends_with_loops(run):  # plain loops start from their beginning
+        if self.loops_end_the_run(run):  # plain loops start from their beginning
             return 0
         asked = self._asked(run)
         if run.done_before or run.budget:  # the run file says how much an earlier run has done
             return int(run.share_skipped * asked)
         # The run begins from a checkpoint. Leave at least 1 to train: a total of 0 means unknown.
-        return max(0, min(self.resumed, asked - 1))
+        return max(0, min(self.work_in_checkpoint, asked - 1))
 
     def _asked(self, run: RunSettings) -> int:
         """The length that the user asked for: in the run file, or else in the sites' configs."""
         given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.config_step_size)
-        return given or self.planned
+        return given or self.work_in_configs
 
-    def size_of(self, step_size: int) -> int:
-        """How much a step with `step_size` samples counts. For 0, as much as the largest step."""
+    def step_work(self, step_size: int) -> int:
+        """The work in a step of `step_size` samples. For 0, that of the largest step."""
         if not self.step_size:  # the length counts steps
             return 1
         return step_size or self.step_size
 
-    def worth_of(self, plan: Plan | None) -> int:
-        """How much one step of a site with this plan counts, if it has whole batches."""
-        return self.size_of(plan.assignment.step_size if plan else 0)
+    def step_work_of(self, plan: Plan | None) -> int:
+        """The work in one step of a site with this plan, if it has whole batches."""
+        return self.step_work(plan.assignment.step_size if plan else 0)
 
     def key_of(self, plan: Plan) -> str:
-        """A plan's key in `by_dataset`. Epochs only add up over data that the user has declared."""
-        match self.data:
+        """A plan's key in `work_by_dataset`. Epochs only add up over declared datasets."""
+        match self.data_rule:
             case "auto":  # datasets are apart if the sites' commands name them differently
                 return plan.dataset.declared_as
             case "own":  # they are apart if their contents may differ
@@ -139,11 +139,11 @@ class Length:
     def due_by_dataset(self, run: RunSettings) -> dict[str, float]:
         """How much of each dataset's epochs this run has to train."""
         if run.done_before:  # an earlier run has done the same fraction of every dataset
-            return {key: (1 - run.share_skipped) * due for key, due in self.by_dataset.items()}
+            return {key: (1 - run.share_skipped) * due for key, due in self.work_by_dataset.items()}
         # A checkpoint has only trained on the dataset of the site that loaded it.
-        is_loaded = self.checkpoint in self.plans.values()
-        skipped = {self.key_of(self.checkpoint): self.resumed} if is_loaded else {}
-        return {key: due - skipped.get(key, 0) for key, due in self.by_dataset.items()}
+        is_loaded = self.checkpoint_plan in self.plans.values()
+        skipped = {self.key_of(self.checkpoint_plan): self.work_in_checkpoint} if is_loaded else {}
+        return {key: due - skipped.get(key, 0) for key, due in self.work_by_dataset.items()}
 
     def in_config_steps(self, amount: int, run: RunSettings) -> int:
         """An amount of work as users see it: in tokens, or in steps of the largest config."""
@@ -161,18 +161,18 @@ class Length:
 
     def apply_join(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
         """Apply the record of a trusted site's join, with the run's setting `data` at that time."""
-        old_rule = self.data
-        self.data = self.rule_with(data)
+        old_rule = self.data_rule
+        self.data_rule = self.rule_with(data)
         if role == FOLLOWS:
-            if self.data != old_rule:
-                self._compute_planned()
+            if self.data_rule != old_rule:
+                self._compute_from_plans()
             return
         plan = plan or Plan()
         self.plans[name] = self._with_old_step_size(name, plan) if role == EDITS else plan
         if role == FOUNDS:
             self._add_founder(name, plan, now_s)
         else:
-            self._compute_planned()
+            self._compute_from_plans()
 
     def _add_founder(self, name: str, plan: Plan, now_s: float) -> None:
         """Let a founder, whose plan is already in `plans`, set the step sizes and the length."""
@@ -185,24 +185,24 @@ class Length:
             self.step_size = max(each.step_size for each in assignments) or self.step_size
             undivided = (each.step_size * each.division for each in assignments)
             self.config_step_size = max(1, self.step_size, *undivided)
-        self._compute_planned()
-        # Compute `resumed` again, because it depends on the length, which may just have changed.
-        self.begin_with(plan if is_first else self.checkpoint)
+        self._compute_from_plans()
+        # `work_in_checkpoint` depends on the length, which may just have changed.
+        self.begin_with(plan if is_first else self.checkpoint_plan)
 
     def recount(self) -> None:
         """Compute the length again, for an old snapshot that lacks some of the fields."""
-        self._compute_planned()
+        self._compute_from_plans()
 
     def begin_with(self, plan: Plan) -> None:
         """Note that the run begins with the weights and checkpoint of a site with this plan."""
         fraction_done = min(1.0, plan.job.steps_done / max(1, plan.job.total_steps))
         # A checkpoint has seen nothing of the other sites' own data.
-        whole = self._amount_of(plan) if self.adds_up else self.planned
-        self.checkpoint, self.resumed = plan, round(fraction_done * whole)
+        whole = self._amount_of(plan) if self.has_several_datasets else self.work_in_configs
+        self.checkpoint_plan, self.work_in_checkpoint = plan, round(fraction_done * whole)
 
     def _amount_of(self, plan: Plan) -> int:
         """The length that one plan asks for."""
-        return plan.assignment.steps * self.worth_of(plan)
+        return plan.assignment.steps * self.step_work_of(plan)
 
     def rule_with(self, rule: str) -> DataRule:
         """The data rule in force with this setting.
@@ -211,7 +211,7 @@ class Length:
         """
         if rule == "own":
             return "own"
-        return "same" if rule == "same" else self.data
+        return "same" if rule == "same" else self.data_rule
 
     def _with_old_step_size(self, name: str, plan: Plan) -> Plan:
         """An edited plan with its old step size, so that only its number of steps changes."""
@@ -224,15 +224,15 @@ class Length:
         # With a batch that is divided by 4, one step of the config is 4 steps at the site.
         return replace(plan, assignment=replace(old, steps=plan.job.steps * old.division))
 
-    def _compute_planned(self) -> None:
-        """Compute `planned` from `plans`. Plain loops only count if no trainer gives a length."""
+    def _compute_from_plans(self) -> None:
+        """Compute the length from `plans`. Plain loops only count if no trainer gives one."""
         loops = {name: plan for name, plan in self.plans.items() if plan.job.ends_itself}
         trainers = {
             name: plan
             for name, plan in self.plans.items()
             if plan.assignment.steps and name not in loops
         }
-        self.has_whole_loops = bool(loops) and not trainers
+        self.is_from_plain_loops = bool(loops) and not trainers
         longest_fixed = 0  # the longest of the lengths that the configs give in steps, not epochs
         by_dataset: dict[str, int] = {}
         for plan in (trainers or loops).values():
@@ -242,5 +242,5 @@ class Length:
                 by_dataset[key] = max(amount, by_dataset.get(key, 0))
             else:
                 longest_fixed = max(longest_fixed, amount)
-        self.planned = min(LARGEST_BUDGET, max(longest_fixed, total(by_dataset.values())))
-        self.by_dataset = by_dataset
+        self.work_in_configs = min(LARGEST_BUDGET, max(longest_fixed, total(by_dataset.values())))
+        self.work_by_dataset = by_dataset

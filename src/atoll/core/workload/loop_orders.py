@@ -40,7 +40,7 @@ def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSett
     names = []
     for number, seat in sorted(state.seats.taken.items()):
         if member := state.view.roster.present(seat.site):
-            has_work = seat.is_whole or left_in(state, settings, run, number)
+            has_work = seat.runs_to_own_end or left_in(state, settings, run, number)
             is_done = not (has_work or free_seats(state, settings, run, member))
         else:  # the site is gone, or the seat has been vacated and has no site
             is_done = bool(seat.site) and not owes_work(state, settings, run, number)
@@ -59,7 +59,7 @@ def sites_to_leave_stopped(
     """
     if kind_of(state, run) is None:  # not a run of plain loops
         return []
-    finished = [name for name in names if name in state.sites and state.sites[name].has_finished]
+    finished = [name for name in names if name in state.sites and state.sites[name].has_loop_ended]
     done = sorted({*finished} & {*resting_sites(state, settings, run)})
     num_needed = max(1, len(open_seats(state, settings, run)))
     return done if len(names) - len(done) >= num_needed else []
@@ -98,7 +98,7 @@ def learning_rate_limit(
     # No whole loop is running. This loop will be stopped before its own schedule has decayed, so
     # decay its learning rate in proportion to the work that is left.
     number = state.sites[member.name].seat
-    slice_size = state.life_of(member).part.size  # 1 for whole batches
+    slice_size = state.life_of(member).batch_slice.size  # 1 for whole batches
     due = due_of(state, settings, run, number) * slice_size
     share_left = min(1.0, left_in(state, settings, run, number) / due) if due else 1.0
     rate = member.report.metrics.get(LEARNING_RATE_METRIC)
@@ -112,8 +112,8 @@ def warning_for(state: WorkloadState, run: RunSettings, member: MemberView) -> s
 
 def _is_late(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
     """Whether the member runs a plain loop that isn't whole."""
-    is_loop = state.plan_of(member).assignment.ends_itself and state.length.ends_with_loops(run)
+    is_loop = state.plan_of(member).assignment.ends_itself and state.length.loops_end_the_run(run)
     if not is_loop or state.view.phase not in (INITIAL, TRAINING):
         return False
     seat = state.seats.of(member.name)
-    return seat is not None and not seat.is_whole
+    return seat is not None and not seat.runs_to_own_end

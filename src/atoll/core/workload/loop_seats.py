@@ -33,7 +33,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
-from atoll.core.workload import slices
+from atoll.core.workload import arrivals, slices
 from atoll.core.workload.loops import (
     ends_of,
     is_length_as_planned,
@@ -65,16 +65,23 @@ def seat_new_loop(
     number = state.sites[member.name].seat
     if not owes_work(state, settings, run, number):
         number = next(iter(free_seats(state, settings, run, member)), number)
-    is_whole = _can_be_whole(state, settings, run, member, number)
+    runs_to_own_end = _can_be_whole(state, settings, run, member, number)
     # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
-    last_on_time_s = state.loops.began_s  # minus infinity until a loop has been on time
-    is_first_loop = last_on_time_s == -NEVER
-    extends_start = is_whole and (is_first_loop or _is_run_starting(state, run))
+    is_first_loop = state.loops.last_on_time_s == -NEVER
+    extends_start = runs_to_own_end and (is_first_loop or _is_run_starting(state, run))
     seat, num_fragments = state.seats.taken.get(number, Seat()), settings.P
     # A sliced loop continues at a sample position. Any other loop adds to the seat's merged work.
-    prior_work = seat.position(num_fragments) if kind_of(state, run) == "sliced" else seat.work
+    prior_work = (
+        seat.resume_position(num_fragments) if kind_of(state, run) == "sliced" else seat.merged_work
+    )
     _record_seat(
-        state, member, number, prior_work, out, is_whole=is_whole, extends_start=extends_start
+        state,
+        member,
+        number,
+        prior_work,
+        out,
+        runs_to_own_end=runs_to_own_end,
+        extends_start=extends_start,
     )
 
 
@@ -87,7 +94,9 @@ def _can_be_whole(
 ) -> bool:
     """Whether a loop that starts now in seat `number` is needed from its first step to its last."""
     seat = state.seats.taken.get(number, Seat())
-    if seat.work or seat.end is not None:  # an earlier loop has done some of this seat's work
+    if (
+        seat.merged_work or seat.end is not None
+    ):  # an earlier loop has done some of this seat's work
         return False
     match kind_of(state, run):
         case "sliced":  # not if other seats have already divided some batches without it
@@ -112,11 +121,11 @@ def update(
         if member.state == AWAY or _has_work_in_seat(state, settings, run, member):
             continue
         if free := free_seats(state, settings, run, member):
-            prior_work = seat_of(state, member).began_at
-            _record_seat(state, member, free[0], prior_work, out, is_whole=False)
+            prior_work = seat_of(state, member).work_before_loop
+            _record_seat(state, member, free[0], prior_work, out, runs_to_own_end=False)
     if oldest := _loop_to_make_whole(state, run):
-        number, prior_work = state.sites[oldest.name].seat, seat_of(state, oldest).began_at
-        _record_seat(state, oldest, number, prior_work, out, is_whole=True)
+        number, prior_work = state.sites[oldest.name].seat, seat_of(state, oldest).work_before_loop
+        _record_seat(state, oldest, number, prior_work, out, runs_to_own_end=True)
     if is_sliced:
         reserved = _reserved_seats(state, settings, run)
         slices.divide(state, settings, members, reserved, last_position(state), out)
@@ -129,7 +138,7 @@ def _has_work_in_seat(
 ) -> bool:
     """Whether a loop has to stay in its seat: it is whole, or the seat still owes work."""
     number = state.sites[member.name].seat
-    return seat_of(state, member).is_whole or bool(left_in(state, settings, run, number))
+    return seat_of(state, member).runs_to_own_end or bool(left_in(state, settings, run, number))
 
 
 def _record_seat(
@@ -139,15 +148,15 @@ def _record_seat(
     prior_work: float,
     out: Recorder,
     *,
-    is_whole: bool,
+    runs_to_own_end: bool,
     extends_start: bool = False,
 ) -> None:
     """Log that a site's loop has seat `number`. `records.py` applies the record at once.
 
     `prior_work` is how much of the seat's work was already done when the loop began. The seat
-    stores it as `began_at`.
+    stores it as `work_before_loop`.
     """
-    fields = {"is_whole": "yes"} if is_whole else {}
+    fields = {"is_whole": "yes"} if runs_to_own_end else {}
     if extends_start:
         fields["on_time_s"] = str(state.view.now_s)
     old_seat_position = slices.position_of(state, state.sites[member.name].seat)
@@ -188,7 +197,7 @@ def _loop_to_make_whole(state: WorkloadState, run: RunSettings) -> MemberView | 
 
 def _began_midway(state: WorkloadState, member: MemberView) -> bool:
     """Whether some of the seat's work was already done when this loop began, as after a restart."""
-    return bool(seat_of(state, member).began_at)
+    return bool(seat_of(state, member).work_before_loop)
 
 
 def _reserved_seats(
@@ -197,7 +206,9 @@ def _reserved_seats(
     """The empty seats whose slices are reserved for sites that are still expected to join."""
     if not _is_run_starting(state, run) or state.lists_own_data:  # own data isn't sliced
         return []
-    to_come = [name for name in state.unseen(settings.M) if name not in state.given_up]
+    to_come = [
+        name for name in arrivals.never_joined(state, settings.M) if name not in state.given_up
+    ]
     empty = [number for number in range(settings.M) if number not in state.seats.taken]
     return empty[: len(to_come)]
 
@@ -207,14 +218,14 @@ def _is_run_starting(state: WorkloadState, run: RunSettings) -> bool:
     # It is starting during the first loops' first steps, and for a while after each of them joins.
     steps = [member.own_steps for member in whole_loops(state) if not _began_midway(state, member)]
     are_first_steps = bool(steps) and max(steps) < FIRST_STEPS
-    last_on_time_s = state.loops.began_s
+    last_on_time_s = state.loops.last_on_time_s
     return are_first_steps or state.view.now_s < last_on_time_s + run.max_away_s
 
 
 def _seated_loops(state: WorkloadState, run: RunSettings) -> list[MemberView]:
     """The trusted sites that run a plain loop, and have a seat."""
     # If a trainer or the run file sets the length, none of this file's rules apply.
-    members = state.view.trusted() if state.length.ends_with_loops(run) else []
+    members = state.view.trusted() if state.length.loops_end_the_run(run) else []
     return [
         member
         for member in members

@@ -11,7 +11,7 @@ With batches of 32 samples:
 
 A pseudo-gradient with steps 21 to 40 then earns (25 - 10) * 32 = 480 samples (`credit_for`).
 
-Each line of that table is a `Reached`, in the site's `Life.reached`. `Life.part` is the site's
+Each line of that table is a `Reached`, in the site's `Life.reached`. `Life.batch_slice` is its
 present slice, and its `size` is its fraction of the batch.
 """
 
@@ -26,13 +26,14 @@ from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings
 from atoll.core.workload import slices
 from atoll.core.workload.loops import kind_of, planned_work
-from atoll.core.workload.seats import ENOUGH, LoopEnd, Seat
+from atoll.core.workload.seats import LoopEnd, Seat
 from atoll.core.workload.state import Life, Reached, WorkloadState
+from atoll.core.workload.tolerance import ENOUGH
 
 
 def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> None:
     """Remember how far a loop had come at the reported step, for when that step is merged."""
-    if not state.length.ends_with_loops(run):
+    if not state.length.loops_end_the_run(run):
         return
     number, sliced = state.sites[member.name].seat, member.report.received.sliced
     slices.note_current_slice(state, member, is_sliced=kind_of(state, run) == "sliced")
@@ -42,7 +43,7 @@ def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> N
         reached = Reached(member.step, sliced.whole_steps, sliced.seat, sliced.position)
     life = state.life_of(member)
     if not life.reached:  # add step 0. Assume that the earlier steps had its present slice
-        whole_steps = reached.whole_steps - member.step * life.part.size
+        whole_steps = reached.whole_steps - member.step * life.batch_slice.size
         life.reached.append(Reached(step=0, whole_steps=whole_steps, seat=reached.seat, position=0))
     life.reached.append(reached)
     # Drop the entries for steps that no future pseudo-gradient can contain.
@@ -61,11 +62,11 @@ def restore_position(life: Life, step: int, credit: Credit) -> None:
 
 def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient) -> Credit:
     """How much of the run's length a pseudo-gradient's steps do, if that length isn't in tokens."""
-    step_work = state.length.worth_of(state.plan_of(member))  # of a step on whole batches
+    step_work = state.length.step_work_of(state.plan_of(member))  # of a step on whole batches
     number = state.sites[member.name].seat
     life = state.life_of(member)
     if not life.reached:  # it isn't a plain loop, or hasn't reported yet
-        return Credit(number, merged.steps * step_work * life.part.size)
+        return Credit(number, merged.steps * step_work * life.batch_slice.size)
     first = _reached_at(life, merged.at_step - merged.steps)
     last = _reached_at(life, merged.at_step)
     whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
@@ -80,7 +81,7 @@ def _reached_at(life: Life, step: int) -> Reached:
     before = next((each for each in reversed(life.reached) if each.step <= step), None)
     after = next((each for each in life.reached if each.step > step), None)
     known = before or life.reached[0]
-    slice_size = life.part.size
+    slice_size = life.batch_slice.size
     if before and after:  # use the mean slice between the two reports
         slice_size = (after.whole_steps - before.whole_steps) / (after.step - before.step)
     return known._replace(whole_steps=known.whole_steps + (step - known.step) * slice_size)
@@ -98,12 +99,14 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
     # A loop that has resumed from a checkpoint has fewer steps than its seat. Accept either.
     lengths = plan.job.total_steps, seat.plan.job.total_steps
     is_early = not any(_is_about(own_steps, length) for length in lengths if length)
-    prior_work = seat.began_at  # done in this seat before the loop began
-    work = prior_work + own_steps * state.length.worth_of(plan)
+    prior_work = seat.work_before_loop
+    work = prior_work + own_steps * state.length.step_work_of(plan)
     if own_steps < seat.plan.job.total_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
     # The position is the sample at which sliced loops end, in the order that all sites share.
-    if seat.is_whole:  # trust its reported position: a step may have more batches than Atoll knows
+    if (
+        seat.runs_to_own_end
+    ):  # trust its reported position: a step may have more batches than Atoll knows
         position = max(round(work), slices.position_of(state, number))
     else:  # a late loop's position is no guide: it may have skipped batches, or changed its seat
         position = round(work) if is_early else planned_work(state, seat)

@@ -44,8 +44,9 @@ from atoll.core.method.interface import MemberView
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.workload import slices
-from atoll.core.workload.seats import ENOUGH, LoopEnd, Seat
+from atoll.core.workload.seats import LoopEnd, Seat
 from atoll.core.workload.state import WorkloadState
+from atoll.core.workload.tolerance import ENOUGH
 
 Kind = Literal["sliced", "marked", "own", "duplicate"]
 """How the loops divide the work. See the table above."""
@@ -53,7 +54,7 @@ Kind = Literal["sliced", "marked", "own", "duplicate"]
 
 def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
     """How the loops divide the work. None if the run has trainers, or a length set by the user."""
-    if not state.length.ends_with_loops(run):
+    if not state.length.loops_end_the_run(run):
         return None
     plans = [seat.plan for seat in state.seats.taken.values()]
     rules = {plan.assignment.batch for plan in plans}  # what Atoll does to each site's batch
@@ -86,7 +87,9 @@ def is_length_as_planned(state: WorkloadState) -> bool:
     """Whether the loops have a planned length, and no loop has ended early or run past it."""
     ends = ends_of(state)
     ended = (seat for seat in state.seats.taken.values() if seat.end in ends)
-    if not state.length.planned or not all(_has_planned_length(state, seat) for seat in ended):
+    if not state.length.work_in_configs or not all(
+        _has_planned_length(state, seat) for seat in ended
+    ):
         return False
     return not any(_has_overrun(state, member) for member in whole_loops(state))
 
@@ -122,7 +125,7 @@ def due_of(
     if is_length_as_planned(state):
         if kind == "own":
             return planned_work(state, seat)
-        return state.length.planned / (settings.M if kind == "marked" else 1)
+        return state.length.work_in_configs / (settings.M if kind == "marked" else 1)
     if kind == "own":
         return _own_due_by_ends(state, seat)
     # All seats run the same loop. One machine would have stopped at the first of their ends.
@@ -161,14 +164,14 @@ def _length_ratio(state: WorkloadState, seat: Seat, other: Seat) -> float:
 
 def planned_work(state: WorkloadState, seat: Seat) -> int:
     """The work of the seat's loop according to its config; 0 if that is unknown."""
-    return seat.plan.job.total_steps * state.length.worth_of(seat.plan)
+    return seat.plan.job.total_steps * state.length.step_work_of(seat.plan)
 
 
 def trained_in(state: WorkloadState, number: int) -> float:
     """The work of seat `number` that is in the model, or is expected to be merged."""
     seat = _seat_numbered(state, number)
     member = state.view.roster.members.get(seat.site)
-    return seat.work + (state.life_of(member).unmerged if member else 0.0)
+    return seat.merged_work + (state.life_of(member).unmerged_work if member else 0.0)
 
 
 def left_in(
@@ -198,7 +201,7 @@ def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: in
     """The samples in a seat's slices, from where it is until the loops' end."""
     end = last_position(state)
     if end == math.inf and (running := whole_loops(state)):
-        round_samples = settings.H * state.length.size_of(0)  # H of the largest steps
+        round_samples = settings.H * state.length.step_work(0)  # H of the largest steps
         end = _furthest_position(state, running) + round_samples
     return slices.work_left(state, number, end)
 
@@ -221,8 +224,8 @@ def _round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) 
     amounts = []
     for member in whole_loops(state):
         other = seat_of(state, member)
-        prior_work = other.began_at  # done in that seat before its present loop began
-        step_work = state.length.worth_of(state.plan_of(member))
+        prior_work = other.work_before_loop
+        step_work = state.length.step_work_of(state.plan_of(member))
         work = prior_work + (member.own_steps + settings.H) * step_work
         amounts.append(work * _length_ratio(state, seat, other))
     return max(amounts, default=math.inf)
@@ -230,7 +233,7 @@ def _round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) 
 
 def last_position(state: WorkloadState) -> float:
     """Where sliced loops end, in samples of the order that they share; infinite while unknown."""
-    ends, planned = ends_of(state), state.length.planned  # `planned` is the configs' length
+    ends, planned = ends_of(state), state.length.work_in_configs
     if early := [end.position for end in ends if end.is_early]:
         return min(early)  # one machine would have stopped there
     if ends:
@@ -260,13 +263,13 @@ def owes_work(
 ) -> bool:
     """Whether seat `number` still owes work. An ended loop isn't run again for a few lost steps."""
     seat = state.seats.taken.get(number)
-    forgiven = (1 - ENOUGH) * seat.work if seat and seat.end else 0.0  # 5% of its work
+    forgiven = (1 - ENOUGH) * seat.merged_work if seat and seat.end else 0.0  # 5% of its work
     return left_in(state, settings, run, number) > forgiven
 
 
 def whole_loops(state: WorkloadState) -> list[MemberView]:
     """The sites that are running a whole loop, including those that are briefly away."""
-    seats = (seat for seat in state.seats.taken.values() if seat.is_whole)
+    seats = (seat for seat in state.seats.taken.values() if seat.runs_to_own_end)
     return [member for seat in seats if (member := state.view.roster.present(seat.site))]
 
 

@@ -64,11 +64,11 @@ def count(
 def _scale_counts(state: WorkloadState, kept: float) -> None:
     """After a rollback, assume that each site and seat has `kept` the same fraction of its work."""
     for site in state.sites.values():
-        site.steps *= kept
-        site.counted *= kept
-        site.work *= kept
+        site.merged_steps *= kept
+        site.counted_steps *= kept
+        site.merged_work *= kept
     for seat in state.seats.taken.values():
-        seat.work *= kept
+        seat.merged_work *= kept
 
 
 def _count_term(state: WorkloadState, run: RunSettings, fragment: int, term: MergeTerm) -> None:
@@ -79,16 +79,16 @@ def _count_term(state: WorkloadState, run: RunSettings, fragment: int, term: Mer
     # Each step is merged once for every fragment, so this merge only earns the fragment's share.
     share = run.share_of_fragment(fragment, len(state.view.fragments))
     if term.counts:  # steps with a weight of 0 aren't in the model
-        site.steps += share * steps
-        site.counted += share * steps * term.counts
+        site.merged_steps += share * steps
+        site.counted_steps += share * steps * term.counts
     earned = term.credit
     if earned is None:  # the log of Atoll 0.6 has no credits
-        earned = Credit(site.seat, steps * term.counts * state.length.worth_of(site.plan))
-    site.work += earned.work * share
+        earned = Credit(site.seat, steps * term.counts * state.length.step_work_of(site.plan))
+    site.merged_work += earned.work * share
     if seat := state.seats.taken.get(earned.seat):
-        seat.work += earned.work * share
-        if earned.position > seat.positions.get(fragment, 0):
-            seat.positions[fragment] = earned.position
+        seat.merged_work += earned.work * share
+        if earned.position > seat.position_by_fragment.get(fragment, 0):
+            seat.position_by_fragment[fragment] = earned.position
 
 
 def _update_member(state: WorkloadState, term: MergeTerm, is_recovered: bool) -> None:
@@ -96,7 +96,7 @@ def _update_member(state: WorkloadState, term: MergeTerm, is_recovered: bool) ->
     member, sent = state.view.roster.members.get(term.learner), term.pseudo_gradient
     if member is None or member.incarnation != sent.id.incarnation:
         return
-    state.life_of(member).counts = term.counts
+    state.life_of(member).counted_fraction = term.counts
     if is_recovered and member.state != LEFT and term.credit is not None:
         loop_steps.restore_position(state.life_of(member), sent.at_step, term.credit)
 
@@ -115,7 +115,9 @@ def watch(
         out.note("non-iid", share_status.describe_weighting(state, run))
     is_paused = not any(term.counts for term in merge.terms if not term.is_guest)
     # `NEVER` is infinity, so `min` keeps the start of a pause that has already begun.
-    state.held_since_s = min(state.held_since_s, state.view.now_s) if is_paused else NEVER
+    state.merging_paused_since_s = (
+        min(state.merging_paused_since_s, state.view.now_s) if is_paused else NEVER
+    )
 
 
 def make_up_for_shares(
@@ -124,7 +126,7 @@ def make_up_for_shares(
     """Log why the data is non-IID, and lengthen the run if some dataset is behind its share."""
     before = state.length.total(run)
     extra = late_data.extra_length(state, settings, run)
-    if (why, extra) != (state.non_iid_why, state.length.extra):
+    if (why, extra) != (state.non_iid_why, state.length.extra_work):
         fields = {"why": why, "extra": str(extra)}
         out.record("non-iid", fields, Reason("non-iid", why), wait=False)
     length = state.length.total(run)  # the record has been applied
@@ -142,7 +144,7 @@ def _look_for_sign(
     sites = shares.expected_sites(state)
     dataset_of = {name: shares.data_key(name, site, run) for name, site in sites.items()}
     signs_of = {
-        member.name: sites[member.name].signs
+        member.name: sites[member.name].non_iid_signs
         for member in state.view.roster.live()
         if member.name in sites
     }

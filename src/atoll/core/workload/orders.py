@@ -30,29 +30,32 @@ def progress_for(
     site, book = state.sites.get(member.name), state.leases
     seat = site.seat if site else member.incarnation  # a guest has no seat, but needs a number
     lease_samples = 0
-    if book.size and state.has_leases_for(member):
-        lease_samples = min(book.items, book.size * book.blocks_per_lease(state.plan_of(member)))
+    if book.block_size and state.has_leases_for(member):
+        lease_samples = min(
+            book.dataset_size, book.block_size * book.blocks_per_lease(state.plan_of(member))
+        )
     stretches = loop_orders.stretches_for(state, run, member)
     return msg.RunProgress(
         merged=state.length.in_config_steps(skipped + min(state.view.merged_length, length), run),
         budget=max(1, state.length.in_config_steps(skipped + length, run)),
         in_steps=run.unit == "steps",
         sync_interval=state.view.needed_steps,
-        done=state.done,
+        done=state.fraction_trained,
         done_step=member.step + member.report.steps_ahead if member.step else 0,
         step_share=progress.step_share(state, run, member),
         must_stop=progress.must_stop(state, member),
         scaling=learning_rate.of_member(state, settings, run, member),
-        part=state.life_of(member).part,
+        part=state.life_of(member).batch_slice,
         stretches=stretches,
         position=slices.position_of(state, seat) if stretches else 0,
         seat=seat,
-        stream_position=member.report.received.stream_position or state.seats.rows.get(seat, 0),
-        added_at=tuple(state.seats.added_at),
+        stream_position=member.report.received.stream_position
+        or state.seats.stream_positions.get(seat, 0),
+        added_at=tuple(state.seats.added_stream_starts),
         lease_items=lease_samples,
         leases=book.to_read(member.incarnation),
         skipped=state.length.in_config_steps(skipped, run),
-        adds_up=state.length.adds_up and not run.budget,
+        adds_up=state.length.has_several_datasets and not run.budget,
         extent=state.extent,
     )
 
@@ -103,11 +106,11 @@ def record_stream_position(
     site, position = state.sites.get(member.name), member.report.received.stream_position
     if site is None or not position:  # a guest, or a site without a stream
         return
-    if position == state.seats.rows.get(site.seat):  # the log already has it
+    if position == state.seats.stream_positions.get(site.seat):  # the log already has it
         return
     life = state.life_of(member)
-    steps_since_record = member.step - life.seated_step
+    steps_since_record = member.step - life.stream_logged_at_step
     if steps_since_record >= settings.H or member.has_stopped or member.report.leaving:
-        life.seated_step = member.step
+        life.stream_logged_at_step = member.step
         reason = Reason("seat", f"{member.name} has read {position} samples of its stream")
         out.record("seat", {"seat": str(site.seat), "row": str(position)}, reason, wait=False)

@@ -5,8 +5,8 @@ slow steps that is a large part of a run, so the run's end and the learning-rate
 for them. Progress therefore has three parts. An example with two sites, and a length of 100 steps:
 
     merged                                        60    `RunView.merged_length`
-    trained, and expected to be merged       19 + 18    `Life.unmerged`
-    the step that each site is taking now      1 + 1    also in `Life.unmerged`
+    trained, and expected to be merged       19 + 18    `Life.unmerged_work`
+    the step that each site is taking now      1 + 1    also in `Life.unmerged_work`
 
 The next report makes it 100, and the sites are told to stop. Each finishes its step, so exactly 100
 steps are trained. `method/ending.py` then merges the rest.
@@ -17,11 +17,11 @@ dies, progress falls, and the other sites make up for the lost work.
 Amounts of work are in the unit of the run's length: usually samples, or else tokens (`length.py`).
 Progress has four measures, because it has four consumers:
 
-    measure             unit     is                                   used for
-    state.progress      work     all three parts above                the input of `ledger.count`
-    count.trained       work     that, less work beyond what is due   stopping the sites
-    state.done          0 to 1   that, as a fraction of the length    learning rate schedules
-    fraction_to_show    0 to 1   that, less the steps under way       progress bars
+    measure                  unit     is                                 used for
+    state.trained_work       work     all three parts above              the input of `ledger.count`
+    count.trained            work     that, less work that isn't due     stopping the sites
+    state.fraction_trained   0 to 1   that, as a fraction of the run     learning rate schedules
+    fraction_to_show         0 to 1   that, less the steps under way     progress bars
 
 The two fractions include what an earlier run or a checkpoint has trained (`Length.skipped`), so
 they continue where they were.
@@ -46,33 +46,25 @@ def set_unmerged(
 
     `amounts` has the site's unmerged steps for each fragment, or tokens if the length is in tokens.
     """
-    work_per_amount = state.worth_of(member) if run.unit == "steps" else 1
+    work_per_amount = state.step_work_of(member) if run.unit == "steps" else 1
     work = run.mean_over_fragments([amount * work_per_amount for amount in amounts])
-    unmerged = _fraction_counted(state, member) * work
     life = state.life_of(member)
-    state.unmerged += unmerged - life.unmerged
-    life.unmerged = unmerged
-
-
-def _fraction_counted(state: WorkloadState, member: MemberView) -> float:
-    """How much of a site's work is expected to count: as much as in its last merge.
-
-    This is 1, unless the site's non-IID data is too far ahead of the others' (`shares.py`).
-    """
-    return state.life_of(member).counts
+    unmerged = life.counted_fraction * work  # expect as much to count as in its last merge
+    state.unmerged_work += unmerged - life.unmerged_work
+    life.unmerged_work = unmerged
 
 
 def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> None:
     """Compute the run's progress again, and which sites are *resting*: stopped until needed."""
     merged_by_fragment = [fragment.merged_length for fragment in state.view.fragments]
-    state.progress = run.mean_over_fragments(merged_by_fragment)
+    state.trained_work = run.mean_over_fragments(merged_by_fragment)
     if state.view.has_quorum(settings):  # otherwise there are too few sites to merge anything
-        state.progress += state.unmerged
+        state.trained_work += state.unmerged_work
     count = ledger.count(state, settings, run)
-    state.done = fraction_of_run(count.trained, count, state, run)
-    state.due = count.whole.due
+    state.fraction_trained = fraction_of_run(count.trained, count, state, run)
+    state.due_work = count.whole.due
 
-    if state.length.ends_with_loops(run):
+    if state.length.loops_end_the_run(run):
         # The scripts run to their own end, so no count can end the run.
         state.is_trained = False
         state.resting = loop_orders.resting_sites(state, settings, run)
@@ -131,22 +123,22 @@ def _work_under_way(state: WorkloadState, run: RunSettings) -> float:
     `steps_ahead` is how many more steps a site would finish if it were told to stop now: usually 1.
     """
     return math.fsum(
-        _fraction_counted(state, member)
+        state.life_of(member).counted_fraction
         * member.report.steps_ahead
         * step_worth(state, run, member)
         for member in state.view.roster.everybody()
-        if state.life_of(member).unmerged
+        if state.life_of(member).unmerged_work
     )
 
 
 def step_share(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
     """The fraction of the whole run that one step of this site does."""
-    length = state.length.skipped(run) + state.due
+    length = state.length.skipped(run) + state.due_work
     return min(1.0, step_worth(state, run, member) / max(1, length))
 
 
 def step_worth(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
     """How much one step of this site counts, in the unit of the run's length."""
     if run.unit == "steps":
-        return state.worth_of(member)
+        return state.step_work_of(member)
     return state.view.tokens_per_step(member.name)

@@ -7,10 +7,10 @@ strings. The same code applies a record live and after a restart, so both give t
     incarnation   a site has joined                        `joining.py`
     departed      a site has left, or is lost              the method, and `absences.py`
     phase         the run has entered a phase              the method
-    listed        `atoll up` has started these sites       `absences.py`
-    finished      a site's loop has ended by itself        `absences.py`
-    retired       a site is no longer expected             `absences.py`
-    gave_up       a site's command has failed for good     `absences.py`
+    listed        `atoll up` has started these sites       `commands.py`
+    finished      a site's loop has ended by itself        `loop_ends.py`
+    retired       a site is no longer expected             `commands.py`
+    gave_up       a site's command has failed for good     `commands.py`
     lease, read   samples were leased, or are merged       `orders.py`
     seat          how far a seat has read in its stream    `orders.py`
     loop          which seat a plain loop has              `loop_seats.py`
@@ -62,7 +62,9 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
             state.missing.pop(fields["learner"], None)
             state.seats.vacate(fields["learner"])
         case "gave_up":
-            absence = Missing(float(fields["since_s"]), GAVE_UP, is_done=True, has_given_up=True)
+            absence = Missing(
+                float(fields["since_s"]), GAVE_UP, wont_return=True, has_given_up=True
+            )
             remember(state.missing, fields["learner"], absence)
             state.seats.forget_unconfirmed_end(fields["learner"])
         case "lease":
@@ -70,13 +72,13 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
         case "read":
             state.leases.remove(blocks_in(fields))
         case "seat":
-            state.seats.rows[int(fields["seat"])] = int(fields["row"])
+            state.seats.stream_positions[int(fields["seat"])] = int(fields["row"])
         case "loop" if "seat" in fields:  # Atoll 0.6 had no seats for loops
             seat_records.apply_loop(state, fields, num_fragments=settings.P)
         case "slices":
             seat_records.apply_slices(state, fields)
         case "non-iid":
-            state.non_iid_why, state.length.extra = fields["why"], int(fields["extra"])
+            state.non_iid_why, state.length.extra_work = fields["why"], int(fields["extra"])
 
 
 def _begin_life(state: WorkloadState, fields: Fields, num_sites: int) -> None:
@@ -155,14 +157,14 @@ def _note_trusted_site(state: WorkloadState, num_sites: int, name: str, is_new: 
     """Create or update the `TrustedSite` of a site that has just joined."""
     life = state.lives[name]
     if not state.sites:  # the first trusted site decides these
-        state.first_training, state.outer_momentum = life.training, outer_momentum(num_sites)
-    merged_work = state.view.merged_length
-    non_iid_signs = Signs(joined_at=merged_work)
-    site = state.sites.get(name) or TrustedSite(signs=non_iid_signs)
+        state.first_training_kind = life.training_kind
+        state.outer_momentum = outer_momentum(num_sites)
+    non_iid_signs = Signs(merged_work_at_join=state.view.merged_length)
+    site = state.sites.get(name) or TrustedSite(non_iid_signs=non_iid_signs)
     plan = life.plan or NO_PLAN
     if life.plan is not None or state.view.phase != ENDED:  # otherwise it only gets the final model
         site.plan, site.step_size = life.plan, plan.assignment.step_size
-        site.rows = plan.job.data.num_rows
+        site.dataset_samples = plan.job.data.num_rows
     remember(state.sites, name, site)
     if is_new:  # with its data in the model, the others' losses may rise
         for other in state.sites.values():
@@ -171,13 +173,13 @@ def _note_trusted_site(state: WorkloadState, num_sites: int, name: str, is_new: 
 
 def _update_length(state: WorkloadState, name: str, fields: Fields) -> None:
     """Update the run's length from a trusted site's `incarnation` record."""
-    plan, planned_before = state.lives[name].plan, state.length.planned
+    plan, planned_before = state.lives[name].plan, state.length.work_in_configs
     state.length.apply_join(name, plan, fields["role"], fields["data"], state.view.now_s)
     if plan is None or not plan.assignment.ends_itself:  # the run stops this site's training
         return
     # The user has lengthened a plain loop, and started it again. It runs from its first step, so
     # forget what the seats have done.
-    is_longer = state.length.planned > planned_before and _has_edited_length(fields)
+    is_longer = state.length.work_in_configs > planned_before and _has_edited_length(fields)
     is_alone = not any(other.connected for other in seat_records.other_trusted_sites(state, name))
     if is_longer and is_alone:
         state.loops = Loops()
@@ -187,19 +189,19 @@ def _update_length(state: WorkloadState, name: str, fields: Fields) -> None:
 def _begin_leasing(state: WorkloadState, name: str, fields: Fields) -> None:
     """Begin to lease out a joining site's dataset, if it offers that and no other is in use."""
     plan = state.lives[name].plan
-    is_other_in_use = state.leases.items > 0 and "replaces_data" not in fields
+    is_other_in_use = state.leases.dataset_size > 0 and "replaces_data" not in fields
     if plan is None or "lease_items" not in fields or is_other_in_use:
         return
     num_samples, block_size = plan.job.data.num_rows, int(fields["lease_items"])
     state.leases = LeaseBook(
-        items=num_samples,
-        size=block_size,
-        data=plan.dataset.id,
+        dataset_size=num_samples,
+        block_size=block_size,
+        dataset_id=plan.dataset.id,
         next_number=state.leases.next_number,
     )
     # Begin after the samples that an earlier run has read.
     epoch, offset = divmod(int(fields.get("skipped_rows", 0)), num_samples)
-    state.leases.num_dealt = epoch * state.leases.blocks_per_epoch + offset // block_size
+    state.leases.first_new_block = epoch * state.leases.blocks_per_epoch + offset // block_size
 
 
 def _end_life(state: WorkloadState, fields: Fields) -> None:
@@ -222,7 +224,9 @@ def _end_life(state: WorkloadState, fields: Fields) -> None:
         if state.plan_of(member).dataset.id == state.plan_of(heir).dataset.id:
             state.seats.vacate(member.name)  # the heir trains on the same data
     elif fields.get("missing"):
-        missing = Missing(float(fields["since_s"]), fields["missing"], is_done="is_done" in fields)
+        missing = Missing(
+            float(fields["since_s"]), fields["missing"], wont_return="is_done" in fields
+        )
         remember(state.missing, member.name, missing)
     if fields["code"] != LEFT:  # otherwise its remaining work may still be merged
         state.forget(member)
@@ -236,7 +240,7 @@ def _enter_phase(state: WorkloadState, fields: Fields) -> None:
         if initialiser := state.sites.get(fields.get("initialiser", "")):
             state.length.begin_with(initialiser.plan or NO_PLAN)
     if old != INITIAL and new in (INITIAL, TRAINING):  # the run goes on
-        state.held_since_s = state.idle_since_s = NEVER
+        state.merging_paused_since_s = state.idle_since_s = NEVER
 
 
 def _list_sites(state: WorkloadState, fields: Fields) -> None:
@@ -260,6 +264,6 @@ def _list_sites(state: WorkloadState, fields: Fields) -> None:
     state.idle_since_s = NEVER
     for name in names:
         if name in state.sites:
-            state.sites[name].has_finished = name in left_stopped
+            state.sites[name].has_loop_ended = name in left_stopped
         if name in state.given_up:
             state.missing[name] = Missing(state.view.now_s, "it is being started again")

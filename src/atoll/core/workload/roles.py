@@ -50,7 +50,7 @@ def why_undeclared(
 
     Adding up its epochs could double the run, and counting them once would skip samples.
     """
-    is_declared = run.data_rule != "auto" or length.data != "auto"
+    is_declared = run.data_rule != "auto" or length.data_rule != "auto"
     if is_declared or run.budget or not plan.job.epochs:
         return None
     for other_name, other in others.items():
@@ -72,9 +72,9 @@ def role_of(
         return FOLLOWS
     if _is_edited(length, plan, situation):
         # A loop that resumes from its own checkpoint looks shorter, but the run isn't.
-        may_have_resumed = length.has_whole_loops and plan.job.ends_itself
+        may_have_resumed = length.is_from_plain_loops and plan.job.ends_itself
         may_shorten = not (situation.has_ended or may_have_resumed)
-        is_longer = _planned_with(length, name, plan, EDITS, run) > length.planned
+        is_longer = _planned_with(length, name, plan, EDITS, run) > length.work_in_configs
         return EDITS if may_shorten or is_longer else FOLLOWS
     if situation.has_ended or not plan.job.epochs:
         return FOLLOWS
@@ -103,10 +103,10 @@ def _is_edited(length: Length, plan: Plan, situation: Situation) -> bool:
 
 
 def _planned_with(length: Length, name: str, plan: Plan, role: str, run: RunSettings) -> int:
-    """What `length.planned` would be after this site had joined with this role."""
+    """What `length.work_in_configs` would be after this site had joined with this role."""
     trial = replace(length, plans=dict(length.plans))
     trial.apply_join(name, plan, role, run.data_rule, length.founded_s)
-    return trial.planned
+    return trial.work_in_configs
 
 
 def _epoch_of(plan: Plan) -> tuple[str, int]:

@@ -2,9 +2,9 @@
 
 A *seat* is a numbered place in the run, which a replacement site inherits (`seats.py`). A *plain
 loop* is a script that runs to its own end. The run may still stop such a loop once its seat's work
-is done, unless the seat `is_whole`: then the loop is left to run until it ends by itself.
+is done, unless the seat has `runs_to_own_end` set.
 
-    event                                the seat's `is_whole`   its `end`
+    event                                `runs_to_own_end`       the seat's `end`
     a site takes it with a new process   false                   forgotten, unless the run relies on
                                                                  it and waits for this site's loop
     a loop begins in it                  as the record says
@@ -35,8 +35,8 @@ def take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
     site.is_too_late = False
     if is_new_process:  # its script has started again
         state.seats.forget_unconfirmed_end(name)
-        site.has_finished = False
-        seat.is_whole = False  # a `loop` record will say if the new loop runs to its own end
+        site.has_loop_ended = False
+        seat.runs_to_own_end = False  # a `loop` record will say if the new loop runs to its own end
         run_waits_for_loop = plan.assignment.ends_itself
         if not run_waits_for_loop:
             seat.end = None
@@ -83,16 +83,16 @@ def apply_finished(state: WorkloadState, fields: Fields) -> None:
     """
     name, site = fields["learner"], state.sites[fields["learner"]]
     end = LoopEnd(**json.loads(fields["end"]))
-    site.has_finished = end.is_final
+    site.has_loop_ended = end.is_final
     state.seats.taken[site.seat].end = end
     if not end.is_final:
         return
     for seat in state.seats.taken.values():
         # A restarted loop was only left to run to its own end because no loop had shown where the
         # run ends. Now it can be stopped when its seat's work is done.
-        is_restarted = seat.began_at != 0
+        is_restarted = seat.work_before_loop != 0
         if is_restarted:
-            seat.is_whole = False
+            seat.runs_to_own_end = False
     if "is_needed" not in fields:
         state.missing.pop(name, None)
 
@@ -113,22 +113,22 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
     if number != site.seat:  # it leaves its old seat, whose work it has trained
         old = state.seats.taken[site.seat]
         reached = int(fields["left_at"])
-        old.positions = {
-            fragment: max(reached, old.positions.get(fragment, 0))
+        old.position_by_fragment = {
+            fragment: max(reached, old.position_by_fragment.get(fragment, 0))
             for fragment in range(num_fragments)
         }
         old.site = ""
-        old.is_whole = False
+        old.runs_to_own_end = False
         site.seat = number
         state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
     seat = state.seats.taken[number]
-    seat.is_whole = "is_whole" in fields
-    seat.began_at = float(fields["began_at"])
-    is_restarted = seat.began_at > 0
-    if seat.is_whole and is_restarted:
+    seat.runs_to_own_end = "is_whole" in fields
+    seat.work_before_loop = float(fields["began_at"])
+    is_restarted = seat.work_before_loop > 0
+    if seat.runs_to_own_end and is_restarted:
         state.loops.have_begun_again = True
     if "on_time_s" in fields:
-        state.loops.began_s = float(fields["on_time_s"])
+        state.loops.last_on_time_s = float(fields["on_time_s"])
 
 
 def apply_slices(state: WorkloadState, fields: Fields) -> None:
@@ -141,11 +141,11 @@ def apply_slices(state: WorkloadState, fields: Fields) -> None:
         for first_sample, period, slices in json.loads(fields["divisions"])
     ]
     loops = state.loops
-    kept = [slicing for slicing in loops.divisions if slicing.first_sample < new[0].first_sample]
-    loops.divisions = [*kept, *new]
+    kept = [slicing for slicing in loops.slicings if slicing.first_sample < new[0].first_sample]
+    loops.slicings = [*kept, *new]
     for number, seat in state.seats.taken.items():
         if number not in new[0].slices:  # its loop will skip batches, so it has to be stopped
-            seat.is_whole = False
+            seat.runs_to_own_end = False
     for slicing in new:
         starts = [part.start for part in slicing.slices.values()]
         if starts.count(0) > 1:  # two seats have the batch's first samples

@@ -4,15 +4,24 @@ Each trusted site has a seat, numbered from 0 in the order of arrival (`seat_rec
 restarted site keeps its seat. A site that replaces another inherits its seat, with all the work
 that the seat has done. *Records* are the decisions in the syncer's log.
 
-Seats also divide a stream, which has no indices and so can't be leased. With M sites, each seat
-takes every M-th sample (`learner/dataloader/streams.py`). With M = 2:
+What else a seat has to remember depends on how its site reads the data, and how its training ends.
+A *plain loop* is a script that runs to its own end. A *position* is a count of samples.
+
+    the site                          is described by
+    reads a stream                    `Seats.stream_positions`, `Seats.added_stream_starts`
+    trains on slices of each batch    `Seat.position_by_fragment` (`slices.py`)
+    runs a plain loop                 `Seat.work_before_loop`, `Seat.runs_to_own_end` (`loops.py`)
+    has ended its loop by itself      `Seat.end` (`loop_ends.py`)
+
+A stream has no indices, and so can't be leased. With M sites, each seat takes every M-th sample
+instead (`learner/dataloader/streams.py`). With M = 2:
 
     a and b have read up to samples 900 and 700    the log has that, at most one round later
     b is restarted                                 it skips to sample 700
     c joins                                        from sample 900 on there are three seats
 
 After a crash, a site continues from the position in the log, so it reads again about as much as it
-has lost. `slices.py` does the same for a *plain loop*: a script that runs to its own end.
+has lost.
 """
 
 from __future__ import annotations
@@ -21,24 +30,21 @@ from dataclasses import dataclass, field
 
 from atoll.core.plans import Plan
 
-ENOUGH = 0.95
-"""The fraction of its length that a run needs in the model to be complete (`ledger.py`).
-
-Leases miss 0.5 to 1.7% of the samples, and a loop that lost a site kept its gain with 86%
-(docs/results.md).
-"""
-MOST_ADDED = 32
+MAX_ADDED_STREAM_SEATS = 32
 """How many seats can be added to a stream. Further sites share a seat's samples."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoopEnd:
-    """How a seat's loop ended, when it ended by itself and wasn't stopped by the run."""
+    """How a seat's loop ended, when it ended by itself and wasn't stopped by the run.
+
+    For a trainer, which the run measures itself, `work` and `position` are 0.
+    """
 
     work: float
     """How long the loop has turned out to be, in the unit of the run's length."""
     position: int
-    """The sample position at which the loop ended, if it trained on slices (`slices.py`)."""
+    """The position at which the loop ended, if it trained on batch slices."""
     is_early: bool
     """Whether the loop's length differed from its config's, as with early stopping."""
     is_confirmed: bool
@@ -60,24 +66,22 @@ class Seat:
     """That site's job, and what the run does with it. If its loop resumed from a checkpoint, this
     keeps the full length.
     """
-    work: float = 0.0
+    merged_work: float = 0.0
     """How much of the seat's training is in the model, in the unit of the run's length."""
-    positions: dict[int, int] = field(default_factory=dict)
-    """For each fragment of the model, the sample position that a sliced loop's merged steps
-    reach.
-    """
-    began_at: float = 0.0
-    """The work (not a time) that the seat had done when its latest loop began. It is above 0 if
-    that loop is a restart.
-    """
-    is_whole: bool = False
-    """Whether its loop runs to its own end, instead of being stopped by the run (`loops.py`)."""
+
+    position_by_fragment: dict[int, int] = field(default_factory=dict)
+    """With batch slices: the position up to which its steps are merged into each model fragment."""
+
+    work_before_loop: float = 0.0
+    """Above 0 if its latest plain loop is a restart."""
+    runs_to_own_end: bool = False
+    """If false, the run stops its plain loop once the seat's work is done."""
     end: LoopEnd | None = None
     """How its loop has ended by itself; None if it hasn't."""
 
-    def position(self, P: int) -> int:
+    def resume_position(self, P: int) -> int:
         """Where a restarted sliced loop continues: the median position over the P fragments."""
-        positions = sorted(self.positions.get(fragment, 0) for fragment in range(P))
+        positions = sorted(self.position_by_fragment.get(fragment, 0) for fragment in range(P))
         return positions[(P - 1) // 2]
 
 
@@ -87,9 +91,10 @@ class Seats:
 
     taken: dict[int, Seat] = field(default_factory=dict)
     """Every seat that a site has ever had, by number."""
-    rows: dict[int, int] = field(default_factory=dict)
-    """How many samples of the stream each seat has got past. Snapshots store this name."""
-    added_at: list[int] = field(default_factory=list)
+
+    stream_positions: dict[int, int] = field(default_factory=dict)
+    """How many samples of the stream each seat has got past, by seat number."""
+    added_stream_starts: list[int] = field(default_factory=list)
     """For each seat beyond the first M, the stream position from which it takes samples."""
 
     def of(self, name: str) -> Seat | None:
@@ -113,6 +118,9 @@ class Seats:
 
         A stream starts with seats 0 to M - 1, so the next seat's number is M plus those added.
         """
-        while M + len(self.added_at) <= seat and len(self.added_at) < MOST_ADDED:
-            self.rows[M + len(self.added_at)] = furthest_position
-            self.added_at.append(furthest_position)
+        while (
+            M + len(self.added_stream_starts) <= seat
+            and len(self.added_stream_starts) < MAX_ADDED_STREAM_SEATS
+        ):
+            self.stream_positions[M + len(self.added_stream_starts)] = furthest_position
+            self.added_stream_starts.append(furthest_position)

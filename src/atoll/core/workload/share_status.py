@@ -36,8 +36,8 @@ NOTABLE_SLOWDOWN = 1.5
 
 def share_counted(state: WorkloadState) -> float:
     """The fraction of the trusted sites' merged steps that has counted."""
-    steps = math.fsum(site.steps for site in state.sites.values())
-    return math.fsum(site.counted for site in state.sites.values()) / steps if steps else 1.0
+    steps = math.fsum(site.merged_steps for site in state.sites.values())
+    return math.fsum(site.counted_steps for site in state.sites.values()) / steps if steps else 1.0
 
 
 def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
@@ -83,8 +83,8 @@ def left_s(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
     times_s = _step_times_s(state, settings, run)
     if not times_s or run.unit != "steps":
         return None
-    work_per_step = state.length.size_of(0)  # 0 stands for the run's largest step
-    steps_left = max(0, state.length.total(run) - state.progress) / work_per_step
+    work_per_step = state.length.step_work(0)  # 0 stands for the run's largest step
+    steps_left = max(0, state.length.total(run) - state.trained_work) / work_per_step
     return steps_left * max(times_s.values())
 
 
@@ -153,10 +153,10 @@ def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> 
         size = _config_steps_per_step(state, run, site)
         by_site[name] = Seen(
             data=data,
-            steps=site.steps * size,
-            counted=site.counted * size,
+            steps=site.merged_steps * size,
+            counted=site.counted_steps * size,
             # `assignment.steps` is how many steps the site would need for all epochs on its own.
-            passes=site.counted * plan.job.epochs / max(1, plan.assignment.steps),
+            passes=site.counted_steps * plan.job.epochs / max(1, plan.assignment.steps),
             share=shares.get(data, 0.0),
         )
     return by_site
@@ -164,6 +164,8 @@ def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> 
 
 def _config_steps_per_step(state: WorkloadState, run: RunSettings, site: TrustedSite) -> float:
     """The size of a site's steps: 0.25 if they have 8 samples, and the config's steps have 32."""
-    if site.counted and run.unit == "steps":  # take the mean, since it may have had batch slices
-        return site.work / site.counted / state.length.config_step_size
-    return state.length.size_of(site.step_size) / state.length.config_step_size
+    if (
+        site.counted_steps and run.unit == "steps"
+    ):  # take the mean, since it may have had batch slices
+        return site.merged_work / site.counted_steps / state.length.config_step_size
+    return state.length.step_work(site.step_size) / state.length.config_step_size

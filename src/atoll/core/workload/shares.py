@@ -40,7 +40,8 @@ from atoll.core.effects import MergeTerm
 from atoll.core.method.interface import FragmentView, MemberView, Weighed
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import BUSY, LIVE
-from atoll.core.workload.state import UNNAMED, TrustedSite, WorkloadState
+from atoll.core.workload import arrivals
+from atoll.core.workload.state import TrustedSite, WorkloadState
 
 NOT_JOINED = ""
 """The data key for sites that the run file expects, but that haven't joined."""
@@ -91,7 +92,7 @@ def sites_with_shares(state: WorkloadState, run: RunSettings) -> dict[str, Trust
     }
     counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
     datasets = {site.plan.dataset.id for site in sites.values() if site.plan}
-    length_has_several_datasets = state.length.adds_up
+    length_has_several_datasets = state.length.has_several_datasets
     has_own_data = length_has_several_datasets and len(datasets) > 1
     return sites if may_be_non_iid(state, run) and counts_epochs and has_own_data else {}
 
@@ -127,12 +128,12 @@ def shares_among(
     run: RunSettings,
 ) -> dict[str, float]:
     """The shares that these sites' datasets would have, by `data_key`."""
-    by_size = not run.shares and all(site.rows for site in sites.values())  # `rows` are samples
+    by_size = not run.shares and all(site.dataset_samples for site in sites.values())
     sizes = {
-        data_key(name, site, run): site.rows if by_size else run.shares.get(name, 1.0)
+        data_key(name, site, run): site.dataset_samples if by_size else run.shares.get(name, 1.0)
         for name, site in sites.items()
     }
-    if run.distribution == "non-iid" and state.num_to_come(settings.M):
+    if run.distribution == "non-iid" and arrivals.num_to_come(state, settings.M):
         # Keep a share for the sites to come, so that merging waits for their data.
         sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
     total_size = math.fsum(sizes.values())
@@ -234,14 +235,14 @@ def absent_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
     keys_here = {keys.get(name) for name in names_here}
     names = [name for name, key in keys.items() if key not in keys_here]
     if NOT_JOINED in shares_of(state, settings, run):
-        names.append(UNNAMED)
+        names.append(arrivals.UNNAMED)
     return names
 
 
 def _relative_step_size(state: WorkloadState, name: str) -> float:
     """The samples in a site's step, relative to the largest step of the run's first sites."""
-    largest_step_size = state.length.size_of(0)  # 0 stands for that step
-    return state.length.size_of(state.sites[name].step_size) / largest_step_size
+    largest_step_size = state.length.step_work(0)  # 0 stands for that step
+    return state.length.step_work(state.sites[name].step_size) / largest_step_size
 
 
 # ---------------------------------------------------------------- 4. what a counted step weighs

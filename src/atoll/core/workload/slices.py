@@ -18,7 +18,7 @@ A new slicing begins beyond every batch that any site has drawn, so no sample is
 `loop_seats.py` calls `divide` about once a second, `slice_sizes.py` computes how large the slices
 are, and `slicer.py` cuts the batches at each site.
 
-The run's slicings are in `state.loops.divisions`, and a site's present slice is its `Life.part`.
+The run's slicings are in `state.loops.slicings`, and a site's present slice is `Life.batch_slice`.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def position_of(state: WorkloadState, number: int) -> int:
     member = state.view.roster.members.get(seat.site)
     sliced = member.report.received.sliced if member else None
     reported = sliced.position if sliced and sliced.seat == number else 0
-    return max(reported, seat.position(len(state.view.fragments)))
+    return max(reported, seat.resume_position(len(state.view.fragments)))
 
 
 def stretches_of(state: WorkloadState, number: int) -> list[Stretch]:
@@ -82,7 +82,7 @@ def next_slicing(state: WorkloadState, number: int) -> Slicing | None:
 
 def _slicings_ahead(state: WorkloadState, number: int) -> list[Slicing]:
     """The slicing that applies at the position of seat `number`, and all later ones."""
-    slicings, position = state.loops.divisions, position_of(state, number)
+    slicings, position = state.loops.slicings, position_of(state, number)
     num_begun = bisect_right(slicings, position, key=lambda slicing: slicing.first_sample)
     return slicings[max(0, num_begun - 1) :]
 
@@ -106,7 +106,7 @@ def has_gap(state: WorkloadState, number: int, plan: Plan, end: float) -> bool:
     """
     return any(
         number not in slicing.slices or slicing.period > plan.job.global_batch_size
-        for slicing in state.loops.divisions
+        for slicing in state.loops.slicings
         if slicing.first_sample < end
     )
 
@@ -119,12 +119,12 @@ def note_current_slice(state: WorkloadState, member: MemberView, is_sliced: bool
     slicing = next_slicing(state, number) if is_sliced else None
     part = WHOLE if slicing is None else slicing.slices[number]
     life = state.life_of(member)
-    if part != life.part:
-        life.part = part
-        life.timed_s = NEVER  # not timed yet: the step under way may still have the old slice
-        life.timed_step = max(life.timed_step, member.step + 1)
-    if life.timed_s == NEVER and member.step >= life.timed_step:
-        life.timed_step, life.timed_s = member.step, member.stepped_s
+    if part != life.batch_slice:
+        life.batch_slice = part
+        life.timing_from_s = NEVER  # not timed yet: the step under way may still have the old slice
+        life.timing_from_step = max(life.timing_from_step, member.step + 1)
+    if life.timing_from_s == NEVER and member.step >= life.timing_from_step:
+        life.timing_from_step, life.timing_from_s = member.step, member.stepped_s
 
 
 def divide(
@@ -157,7 +157,7 @@ def divide(
     period, alignment = min(batch_sizes), math.lcm(*batch_sizes)
     first_sample = ceil_div(_first_undrawn(state, settings, members), alignment) * alignment
 
-    old_seats = sorted(state.loops.divisions[-1].slices) if state.loops.divisions else []
+    old_seats = sorted(state.loops.slicings[-1].slices) if state.loops.slicings else []
     if old_seats != seats:
         slices = slices_by_seat(seats, sample_times_s, plans)
     elif are_all_timed and (
@@ -206,8 +206,8 @@ def _faster_slices(
     A slow site is behind by then, so it gets less than its speed suggests, and all loops end
     together.
     """
-    old, seats = state.loops.divisions[-1].slices, sorted(by_seat)
-    have_all_adopted = all(state.life_of(by_seat[seat]).part == old[seat] for seat in seats)
+    old, seats = state.loops.slicings[-1].slices, sorted(by_seat)
+    have_all_adopted = all(state.life_of(by_seat[seat]).batch_slice == old[seat] for seat in seats)
     if not have_all_adopted or first_sample >= end:
         return None
     members = by_seat.values()
@@ -215,7 +215,7 @@ def _faster_slices(
 
     # First, the speeds alone must justify a change. The fewer steps were timed, the more a pause
     # may have distorted them, and the larger the gain has to be.
-    num_timed = min(member.step - state.life_of(member).timed_step for member in members)
+    num_timed = min(member.step - state.life_of(member).timing_from_step for member in members)
     min_gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_timed / 2)  # two sites would halve the pause
     by_speed = slices_by_seat(seats, sample_times_s, plans)
     if slowest_time(old, sample_times_s) < min_gain * slowest_time(by_speed, sample_times_s):
@@ -237,7 +237,7 @@ def _first_undrawn(
     state: WorkloadState, settings: ProtocolSettings, members: Sequence[MemberView]
 ) -> int:
     """A position that no loader will have reached before it hears of a new slicing."""
-    if not state.loops.divisions:
+    if not state.loops.slicings:
         return 0
     positions = [position_of(state, number) for number in state.seats.taken]
     positions += [seat.end.position for seat in state.seats.taken.values() if seat.end]
@@ -248,7 +248,7 @@ def _first_undrawn(
         # Its loader has prefetched, and goes on drawing until the next heartbeat has been applied.
         drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
         steps_per_heartbeat = settings.beat_s / member.step_s if member.step_s else 0
-        step_samples = state.length.worth_of(state.plan_of(member))
+        step_samples = state.length.step_work_of(state.plan_of(member))
         positions.append(drawn + math.ceil(DELAY_STEPS + steps_per_heartbeat) * step_samples)
     return max(positions)
 
@@ -256,9 +256,11 @@ def _first_undrawn(
 def _sample_time_s(state: WorkloadState, member: MemberView) -> float:
     """How long a sample takes at this site, up to a factor; 0 if its steps aren't timed yet."""
     life = state.life_of(member)
-    num_steps = member.step - life.timed_step
-    has_time_passed = member.stepped_s > life.timed_s  # `stepped_s` is the time of its last step
+    num_steps = member.step - life.timing_from_step
+    has_time_passed = (
+        member.stepped_s > life.timing_from_s
+    )  # `stepped_s` is the time of its last step
     if num_steps < FEWEST_STEPS or not has_time_passed or member.has_stopped:
         return 0.0
     step_size = state.plan_of(member).assignment.step_size
-    return (member.stepped_s - life.timed_s) / num_steps / (step_size * life.part.size)
+    return (member.stepped_s - life.timing_from_s) / num_steps / (step_size * life.batch_slice.size)

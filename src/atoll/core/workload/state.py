@@ -7,12 +7,18 @@
     TrustedSite   one site name, over all its lives
     Seat          a numbered place in the run, which a replacement site inherits (`seats.py`)
 
-*Work* and the run's *length* are in the same unit: usually samples, or else tokens. M is the number
-of sites that the run expects at its start.
+*Work* is an amount of training, in the unit of the run's *length*: usually samples, or else tokens.
+It is *merged* once it is in the model. The run's totals are related like this (`progress.py`):
 
-A *plain loop* is a script that runs to its own end (`loops.py`). Snapshots store these dataclasses
-by field name, so some fields keep an older word, such as "rows" for samples. A time of `NEVER`
-(infinity) means that the event hasn't happened.
+    due_work           1,000   the run's length
+    view.merged_length   600   the merged work, which the method counts
+    unmerged_work        100   trained at the sites, and expected to be merged
+    trained_work         700   the sum of those two
+    fraction_trained     0.7
+
+A *plain loop* is a script that runs to its own end (`loops.py`). A time of `NEVER` (infinity) means
+that the event hasn't happened. Snapshots store these dataclasses by field name, so a renamed field
+has to be converted in `common/store/log/core_state.py`.
 """
 
 from __future__ import annotations
@@ -31,9 +37,6 @@ from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.length import Length
 from atoll.core.workload.seats import Seats
-
-UNNAMED = "a site that hasn't joined"
-"""Stands in for the name of an expected site, in a run that only knows how many will come."""
 
 
 class Reached(NamedTuple):
@@ -54,25 +57,27 @@ class Life:
 
     plan: Plan | None = None
     """The site's job, and what the run does with it; None if it has stated no job."""
-    training: str = ""
+    training_kind: str = ""
     """The kind of training that the site reported: a code from `core/scaling.py`."""
     in_place_of: str = ""
     """The missing site that this site replaces, if any (`absences.py`)."""
-    counts: float = 1.0
-    """The fraction of its last merged pseudo-gradient that counted (`shares.py`)."""
-    unmerged: float = 0.0
-    """Its work that counts as progress although it isn't merged yet, see `progress.py`."""
-    part: BatchSlice = WHOLE
+    counted_fraction: float = 1.0
+    """How much of its last merged pseudo-gradient counted. Below 1 if its non-IID data is too far
+    ahead of the other sites' (`shares.py`).
+    """
+    unmerged_work: float = 0.0
+    """Its trained work that is expected to be merged."""
+    batch_slice: BatchSlice = WHOLE
     """Its slice of the next batches, see `slices.py`."""
-    timed_step: int = 2
-    """The step from which its speed with that slice is measured."""
-    timed_s: float = NEVER
-    """The time of `timed_step`; `NEVER` until that step is reported."""
+    timing_from_step: int = 2
+    """The step from which its speed with `batch_slice` is measured."""
+    timing_from_s: float = NEVER
+    """The time of `timing_from_step`; `NEVER` until that step is reported."""
     reached: list[Reached] = field(default_factory=list)
     """A plain loop's position at each reported step that may still be merged."""
-    samples: dict[int, str] = field(default_factory=dict)
+    checksums: dict[int, str] = field(default_factory=dict)
     """Checksums of its inputs, by the first batch that each covers (`batch_check.py`)."""
-    seated_step: int = 0
+    stream_logged_at_step: int = 0
     """Its step when its position in a stream was last recorded, see `seats.py`."""
 
 
@@ -82,7 +87,7 @@ class TrustedSite:
 
     plan: Plan | None = None
     """The plan of its latest life."""
-    rows: int = 0
+    dataset_samples: int = 0
     """The samples in its dataset, according to its latest plan."""
     step_size: int = 0
     """The samples in one of its steps, according to its latest plan."""
@@ -90,46 +95,41 @@ class TrustedSite:
     """The number of its seat. No two sites that are present have the same seat."""
     is_too_late: bool = False
     """Whether it first joined after the run's end, and so has never had a seat."""
-    has_finished: bool = False
-    """Whether its loop has ended by itself, so that it won't come back."""
-    steps: float = 0.0
+    has_loop_ended: bool = False
+    """Whether its loop has ended by itself, so that it won't come back (`loop_ends.py`)."""
+    merged_steps: float = 0.0
     """Its steps that are in the model, averaged over the fragments."""
-    counted: float = 0.0
-    """The part of `steps` that counted, because its data wasn't too far ahead (`shares.py`)."""
-    signs: Signs = field(default_factory=Signs)
-    """The evidence that its data is non-IID (`iid.py`)."""
+    counted_steps: float = 0.0
+    """The part of `merged_steps` that counted, as its data wasn't too far ahead (`shares.py`)."""
+    non_iid_signs: Signs = field(default_factory=Signs)
     losses: RecentLosses = field(default_factory=RecentLosses)
     """Its latest training losses. They are cleared whenever a new trusted site joins."""
-    process_rows: int = 0
+    process_samples: int = 0
     """The samples that its latest process has trained on."""
     process_tokens: int = 0
     """The tokens that its latest process has trained on."""
-    earlier_rows: int = 0
+    earlier_samples: int = 0
     """The samples of all its earlier processes."""
     earlier_tokens: int = 0
     """The tokens of all its earlier processes."""
-    work: float = 0.0
-    """How much of the run's length it has done. This is only shown to users."""
+    merged_work: float = 0.0
+    """Only for showing to users. Decisions use its seat's `merged_work`."""
     timed_work: float = 0.0
     """The work of its steps whose time is known, for the speed that users see."""
-    timed_s: float = 0.0
-    """How long those steps took. Unlike `Life.timed_s`, this is a duration."""
+    timed_duration_s: float = 0.0
+    """How long those steps took."""
 
     @property
     def fingerprint(self) -> str:
-        """The ID of its dataset if that is verified. Otherwise empty: its data may be of any
-        kind.
-        """
+        """Its dataset's ID, or empty if that ID is only assumed (`datasets.py`)."""
         dataset = (self.plan or NO_PLAN).dataset
         return dataset.id if dataset.is_verified else ""
 
     def begin_process(self) -> None:
-        """Move the latest process's counts to the earlier ones, because a new process counts from
-        0.
-        """
-        self.earlier_rows = capped_sum(self.earlier_rows, self.process_rows)
+        """Add the last process's counts to the earlier ones. A new process counts from 0."""
+        self.earlier_samples = capped_sum(self.earlier_samples, self.process_samples)
         self.earlier_tokens = capped_sum(self.earlier_tokens, self.process_tokens)
-        self.process_rows = self.process_tokens = 0
+        self.process_samples = self.process_tokens = 0
 
 
 @dataclass(slots=True)
@@ -138,8 +138,8 @@ class Missing:
 
     since_s: float
     why: str
-    is_done: bool = False
-    """Whether its loop has ended, or it has given up. Then only its data is missed."""
+    wont_return: bool = False
+    """True if its loop has ended, or it has given up. Then only its data is missed."""
     has_given_up: bool = False
     """Whether its command has failed for good."""
 
@@ -159,9 +159,9 @@ class Slicing:
 class Loops:
     """What a run of plain loops has decided, besides its seats. See `loops.py` and `slices.py`."""
 
-    began_s: float = -NEVER
+    last_on_time_s: float = -NEVER
     """When the last site that was on time joined; minus infinity before the first."""
-    divisions: list[Slicing] = field(default_factory=list)
+    slicings: list[Slicing] = field(default_factory=list)
     """The run's slicings, in the order of their positions."""
     have_overlapped: bool = False
     """Whether the batch has ever been too small to give each site a slice of its own."""
@@ -170,14 +170,17 @@ class Loops:
 
 
 class _WithView:
-    """`view` isn't a field of the dataclass, so snapshots don't contain it twice."""
+    """Declares `view` outside the dataclass's fields, so that snapshots don't contain it twice."""
 
     view: RunView
+    """The method's state, read-only. `SyncerState.__post_init__` sets it (`core/syncer/state.py`),
+    both in a new run and when a snapshot is decoded.
+    """
 
 
 @dataclass(slots=True)
 class WorkloadState(_WithView):
-    """The root of the workload's state. Its `view` is the method's state, and is read-only."""
+    """The root of the workload's state. Its fields are grouped by the mechanism that uses them."""
 
     leases: LeaseBook = field(default_factory=LeaseBook)
     """Which samples of a shared dataset are handed out to which site."""
@@ -185,6 +188,7 @@ class WorkloadState(_WithView):
     loops: Loops = field(default_factory=Loops)
     seats: Seats = field(default_factory=Seats)
 
+    # ---- Who is in the run, and who is expected (`arrivals.py`, `absences.py`)
     lives: dict[str, Life] = field(default_factory=dict)
     """The sites that are in the run now, by name."""
     sites: dict[str, TrustedSite] = field(default_factory=dict)
@@ -195,16 +199,19 @@ class WorkloadState(_WithView):
     """The sites that `atoll up` has started last; empty in a run that was started by hand."""
     lists_own_data: bool = False
     """Whether the commands of the `listed` sites name different data."""
-    num_compared: int = 0
-    """How often two sites' batches were found to differ (`batch_check.py`)."""
 
-    unmerged: float = 0.0
-    """The sum of all lives' `unmerged`."""
-    progress: float = 0.0
-    """How much of the length is merged, or is expected to be merged (`progress.py`)."""
-    done: float = 0.0
-    """The run's progress as a fraction, from 0 to 1."""
-    due: float = 0.0
+    # ---- The check that no two sites train on the same batches (`batch_check.py`)
+    num_batch_mismatches: int = 0
+    """How often two sites' batches were compared and differed, as they should."""
+
+    # ---- How far the run has come (`progress.py`). See the table at the top of this file.
+    unmerged_work: float = 0.0
+    """The sum over all `lives`."""
+    trained_work: float = 0.0
+    """The merged work, plus `unmerged_work` if there are enough sites to merge it."""
+    fraction_trained: float = 0.0
+    """From 0 to 1. It includes what was trained before a resume, but no work beyond what is due."""
+    due_work: float = 0.0
     """How much work the run has to do in all, as far as that is known (`ledger.py`)."""
     is_trained: bool = False
     """Whether the whole length is trained, so that the run can end."""
@@ -213,21 +220,23 @@ class WorkloadState(_WithView):
     idle_since_s: float = NEVER
     """Since when sites have been waiting, while none adds to the model."""
 
+    # ---- Non-IID data (`iid.py`, `shares.py`)
     lowest_loss: float = NEVER
-    """The lowest recent loss of any site, for detecting non-IID data (`iid.py`)."""
+    """The lowest recent loss of any site."""
     non_iid_why: str = ""
     """The sign that the data is non-IID; empty if there has been none."""
-    held_since_s: float = NEVER
-    """Since when merging has been paused, because some data is too far behind (`shares.py`)."""
+    merging_paused_since_s: float = NEVER
+    """Merging is paused while some site's data is too far behind."""
 
-    first_training: str = ""
+    # ---- The learning rate and the outer optimizer (`learning_rate.py`)
+    first_training_kind: str = ""
     """The kind of training that the first trusted site reported. Later sites may have loaded a
     checkpoint of this run, and can't tell that the model was new.
     """
     outer_momentum: float = OUTER_MOMENTUM
     """The run's outer momentum, if it is a fine-tune."""
     is_scaled: bool = False
-    """Whether the learning rate is scaled automatically (`learning_rate.py`)."""
+    """Whether the learning rate is scaled automatically."""
     rate_factor: float = 1.0
     """The factor for the learning rate of a site with whole batches."""
     scaled_s: float = 0.0
@@ -243,10 +252,10 @@ class WorkloadState(_WithView):
         """A member's plan, or an empty one if it has stated no job."""
         return self.lives[member.name].plan or NO_PLAN
 
-    def worth_of(self, member: MemberView) -> float:
-        """How much a site's next step counts toward a length that isn't in tokens."""
+    def step_work_of(self, member: MemberView) -> float:
+        """The work in a site's next step, given its slice. Not for a length in tokens."""
         life = self.life_of(member)
-        return self.length.worth_of(life.plan) * life.part.size
+        return self.length.step_work_of(life.plan) * life.batch_slice.size
 
     def has_leases_for(self, member: MemberView) -> bool:
         """Whether a member gets leases. Guests don't: they could leave samples unread."""
@@ -256,40 +265,17 @@ class WorkloadState(_WithView):
     def forget(self, member: MemberView) -> None:
         """Remove a life that is over, and free its data."""
         self.leases.give_back(member.incarnation)
-        self.unmerged -= self.lives.pop(member.name).unmerged
+        self.unmerged_work -= self.lives.pop(member.name).unmerged_work
 
     @property
     def is_in_first_half(self) -> bool:
         """Whether at most half of the run is trained. True if its length is unknown."""
-        return self.done <= 0.5
+        return self.fraction_trained <= 0.5
 
     @property
     def trains_new_model(self) -> bool:
         """Whether the model is new: by the merge rule, or by the first site, which tells sooner."""
-        return self.view.is_new_model or self.first_training == NEW_MODEL
-
-    def unseen(self, M: int) -> list[str]:
-        """The sites that the run expects, but that have never joined.
-
-        A run that was started by hand only knows that M will come, so it lists them as `UNNAMED`.
-        """
-        too_late = {name for name, site in self.sites.items() if site.is_too_late}
-        seen = self.view.processes.keys() - too_late  # `processes` has every site that has joined
-        if self.listed:
-            return [name for name in self.listed if name not in seen]
-        named = [name for name in self.missing if name not in seen]  # as after giving up
-        num_unnamed = M - self.num_joined - len(named)
-        return named + [UNNAMED] * num_unnamed
-
-    @property
-    def num_joined(self) -> int:
-        """How many sites have joined, including guests. A site and its replacement count once."""
-        guests = self.view.processes.keys() - self.sites.keys()
-        return len(self.seats.taken) + len(guests)
-
-    def num_to_come(self, M: int) -> int:
-        """How many of the run's first M sites have yet to join."""
-        return min(M - self.num_joined, len(self.unseen(M))) if self.num_joined < M else 0
+        return self.view.is_new_model or self.first_training_kind == NEW_MODEL
 
     @property
     def given_up(self) -> list[str]:

@@ -12,7 +12,7 @@ remaining work, and `judge` picks the outcome by whether enough of the run's len
     stalled        no site's work counts           complete           suspended
 
 The causes `stopped` and `stalled` come from `core/method/`, and not from `why_stop`. *Enough* is
-nearly all of the length (`seats.ENOUGH`).
+nearly all of the length (`tolerance.ENOUGH`).
 
 The user can continue a suspended run by starting the sites again. If that can't help, because all
 loops have ended and have no work left, the run is incomplete instead. docs/contract.md lists what
@@ -25,7 +25,7 @@ from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, Ending, Stop
 from atoll.core.wording import duration, enumerated
-from atoll.core.workload import late_data, ledger, loops, shares
+from atoll.core.workload import arrivals, late_data, ledger, loops, shares
 from atoll.core.workload.state import WorkloadState
 
 ALL_TRAINED = "the run's data is trained"
@@ -75,7 +75,7 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
 
 def _is_merging_held(state: WorkloadState) -> bool:
     """Whether merges are held up, because some non-IID data is too far behind or is absent."""
-    return state.held_since_s != NEVER
+    return state.merging_paused_since_s != NEVER
 
 
 def awaited_now(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
@@ -92,11 +92,11 @@ def _awaited(
     joined = [seat.site for seat in state.seats.taken.values() if seat.site]  # and not removed
     missing = [name for name in state.missing if name not in state.view.guests]
     names = []
-    started, never_joined = state.listed, state.unseen(settings.M)
+    started, never_joined = state.listed, arrivals.never_joined(state, settings.M)
     for name in dict.fromkeys([*joined, *missing, *started, *never_joined]):
         member, site = state.view.roster.present(name), state.sites.get(name)
         is_here = member is not None and member.state != AWAY
-        is_done = name in state.given_up or (site is not None and site.has_finished)
+        is_done = name in state.given_up or (site is not None and site.has_loop_ended)
         if not (is_here or is_done):
             names.append(name)
     if not is_paused:

@@ -33,8 +33,10 @@ from atoll.core.states import Ending, Stop
 from atoll.core.workload import (
     absences,
     batch_check,
+    commands,
     joining,
     learning_rate,
+    loop_ends,
     loop_orders,
     loop_seats,
     loop_steps,
@@ -115,7 +117,7 @@ class JobWorkload:
         """How long the whole run takes at the speed of these sites; infinite if that is unknown."""
         if self.run.unit == "steps":
             work_per_s = math.fsum(
-                self.state.worth_of(member) / member.step_s for member in training
+                self.state.step_work_of(member) / member.step_s for member in training
             )
         else:
             work_per_s = math.fsum(member.tokens_per_s for member in training)
@@ -125,7 +127,7 @@ class JobWorkload:
         return shares.are_in_force(self.state, self.run)
 
     def is_merging_paused(self) -> bool:
-        return self.state.held_since_s != NEVER
+        return self.state.merging_paused_since_s != NEVER
 
     def expects_a_site_back(self) -> bool:
         return absences.expects_a_site_back(self.state, self.run)
@@ -166,12 +168,12 @@ class JobWorkload:
         loop_steps.note_report(state, self.run, member)
         if report.step_s:
             site.timed_work += num_steps * progress.step_worth(state, self.run, member)
-            site.timed_s += num_steps * report.step_s
+            site.timed_duration_s += num_steps * report.step_s
         if "loss" in report.metrics:
             site.losses.add(report.metrics["loss"])
             if shares.may_be_non_iid(state, self.run):
                 # A loss that stays above the other sites' is a sign of non-IID data.
-                site.signs.add_loss(report.metrics["loss"], state.lowest_loss)
+                site.non_iid_signs.add_loss(report.metrics["loss"], state.lowest_loss)
 
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
         progress.set_unmerged(self.state, self.run, member, amounts)
@@ -183,7 +185,7 @@ class JobWorkload:
         merges.watch(self.state, self.settings, self.run, merge, cosines, out)
 
     def on_reconnect(self) -> None:
-        self.state.held_since_s = NEVER
+        self.state.merging_paused_since_s = NEVER
 
     def on_departure(
         self, member: MemberView, has_left: bool, why: str, since_s: float, out: Recorder
@@ -191,20 +193,22 @@ class JobWorkload:
         return absences.decide_departure(self.state, self.run, member, has_left, why, since_s, out)
 
     def on_loop_end(self, member: MemberView, num_unsent_steps: int, out: Recorder) -> None:
-        absences.record_loop_end(self.state, self.settings, self.run, member, num_unsent_steps, out)
+        loop_ends.record_loop_end(
+            self.state, self.settings, self.run, member, num_unsent_steps, out
+        )
 
     def on_forget(self, member: MemberView) -> None:
         self.state.forget(member)
 
     def on_command(self, command: Command, was_member: bool, out: Recorder) -> None:
-        absences.record_command(self.state, self.settings, self.run, command, was_member, out)
+        commands.record_command(self.state, self.settings, self.run, command, was_member, out)
 
     def on_restart(self) -> None:
         state = self.state
         # Unmerged work and step times come from reports, which the sites will send again.
-        state.unmerged, state.idle_since_s = 0.0, NEVER
+        state.unmerged_work, state.idle_since_s = 0.0, NEVER
         for life in state.lives.values():
-            life.unmerged, life.timed_s = 0.0, NEVER
+            life.unmerged_work, life.timing_from_s = 0.0, NEVER
         # Return the leases of sites that are no longer members.
         incarnations = {member.incarnation for member in state.view.roster.members.values()}
         for incarnation in list(state.leases.by_life):

@@ -29,7 +29,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from atoll.core.job import Assignment
 from atoll.core.messages import RunProgress
-from atoll.core.workload.seats import MOST_ADDED
+from atoll.core.workload.seats import MAX_ADDED_STREAM_SEATS
 from atoll.learner.dataloader.loaders import inner_loader
 from atoll.learner.runtime import LearnerRuntime
 
@@ -68,7 +68,7 @@ class StreamSeat:
         there, or is reshuffled instead."""
         self._num_added = len(run.added_at)
         """How many added seats are recorded in `shared`."""
-        self.shared = torch.full((_ADDED_AT + MOST_ADDED,), NEVER, device="cpu")
+        self.shared = torch.full((_ADDED_AT + MAX_ADDED_STREAM_SEATS,), NEVER, device="cpu")
         """The state that a loader's workers share: the position, whether the site has taken a step,
         the number of samples skipped, and the positions at which seats are added."""
         self.shared[_POSITION] = start

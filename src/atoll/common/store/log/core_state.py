@@ -6,11 +6,11 @@ Atoll 0.6, whose runs must still resume and export. The state had this shape (si
     Atoll 0.6                             now
     roster.members[name].said.figures     roster.members[name].report.metrics
     roster.members                        also workload.lives
-    tally.compared                        workload.num_compared
+    tally.compared                        workload.num_batch_mismatches
     length, leases, sites                 workload.length, workload.leases, workload.sites
     sites[name].clocks                    clocks[name]
     (nothing)                             a `dataset` with an ID in every plan
-    sites[name].work                      workload.seats.taken[number].work
+    sites[name].work                      workload.seats.taken[number].merged_work
 
 The *workload* is the syncer's view of the user's training. A site's *plan* is its training job plus
 what the syncer has assigned to it. A *seat* is a numbered slot in the run, which keeps its progress
@@ -28,6 +28,7 @@ import msgspec
 from atoll.common.protocol.records import RecordError, unpack
 from atoll.common.store.log.entries import uses_removed_feature
 from atoll.common.store.log.snapshots import Snapshot, snapshot_name
+from atoll.common.store.log.workload_0_6 import workload_fields
 from atoll.core.plans import NO_PLAN, Plan
 from atoll.core.syncer.state import SyncerState
 from atoll.core.workload.datasets import identify
@@ -124,7 +125,7 @@ def _move_fields(old: dict[str, Any]) -> dict[str, Any]:
         report["metrics"] = report.pop("figures", {})
         member["report"] = report
     return old | {
-        "workload": old | {"lives": members, "num_compared": old["tally"].get("compared", 0)},
+        "workload": workload_fields(old),
         "clocks": {name: site.get("clocks", {}) for name, site in old["sites"].items()},
     }
 
@@ -162,7 +163,7 @@ def _add_datasets(state: WorkloadState) -> None:
         dataset = identify(
             plan.job.data,
             own_plan | known,
-            rule=state.length.data,  # the user's setting: do the sites have the same data?
+            rule=state.length.data_rule,
             expected=known.keys() - {name},
             new_id=name,
         )
@@ -172,14 +173,14 @@ def _add_datasets(state: WorkloadState) -> None:
     _update_length(state, add_dataset)
     # Leases are blocks of samples that the syncer hands out. Atoll 0.6 recorded which data they
     # belong to by its digest, or by how the sites' commands name it. Empty: there are no leases.
-    leased_data = state.leases.data
+    leased_data = state.leases.dataset_id
     for name, site in state.sites.items():
         if site.plan is not None:
             site.plan = add_dataset(name, site.plan)
             _update_copies(state, name, site.plan)
             data = site.plan.job.data
             if leased_data and leased_data in (data.digest, f"named {data.source}"):
-                state.leases.data = site.plan.dataset.id
+                state.leases.dataset_id = site.plan.dataset.id
 
 
 def _update_length(state: WorkloadState, add_dataset: Callable[[str, Plan], Plan]) -> None:
@@ -187,8 +188,8 @@ def _update_length(state: WorkloadState, add_dataset: Callable[[str, Plan], Plan
     length = state.length
     for name, old_plan in length.plans.items():
         length.plans[name] = add_dataset(name, old_plan)
-        if old_plan == length.checkpoint:  # the run began with this site's checkpoint
-            length.checkpoint = length.plans[name]
+        if old_plan == length.checkpoint_plan:  # the run began with this site's checkpoint
+            length.checkpoint_plan = length.plans[name]
     length.recount()
 
 
@@ -209,4 +210,4 @@ def _add_seats(state: WorkloadState) -> None:
         seat = state.seats.taken.setdefault(site.seat, Seat())
         seat.site = name
         seat.plan = site.plan or NO_PLAN
-        seat.work += site.work
+        seat.merged_work += site.merged_work
