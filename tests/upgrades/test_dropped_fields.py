@@ -22,7 +22,15 @@ from atoll.common.store.log.snapshots import Snapshot, read_snapshot
 
 KEPT = Path(__file__).with_name("kept") / "0.6.0"
 FITS_NO_TYPE = msgspec.msgpack.Ext(1, b"")
-DROPPED: set[str] = set()
+DROPPED = {
+    "fragments.skipped_rounds",
+    "has_site_finished",
+    "stop_why",
+    "length.adds_up",  # is computed from the plans
+    "length.loops",  # the seats describe the loops now
+    "sites.a.data",  # each plan gets a dataset ID instead
+}
+"""The fields that today's state has no place for. `a` is the name of the kept run's site."""
 
 
 def is_readable(snapshot: Snapshot, fields: dict[str, Any]) -> bool:

@@ -79,7 +79,7 @@ def role_of(
     if situation.has_ended or not plan.job.epochs:
         return FOLLOWS
     # Tell datasets apart by the present setting `data`, which `length` hasn't been given yet.
-    key_of = replace(length, data=length.rule_with(run.data_rule)).key_of
+    key_of = replace(length, data_rule=length.rule_with(run.data_rule)).key_of
     known_datasets = {key_of(other) for other in length.plans.values()}
     return FOLLOWS if key_of(plan) in known_datasets else ADDS
 
