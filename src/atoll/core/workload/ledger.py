@@ -126,7 +126,9 @@ def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) ->
     if kind := loops.kind_of(state, run):
         return _count_loops(state, settings, run, kind)
     length, mode = state.length, _mode_of(state, run)
-    whole = Amounts(due=length.total(run), merged=state.view.merged_length, trained=state.trained_work)
+    whole = Amounts(
+        due=length.total(run), merged=state.view.merged_length, trained=state.trained_work
+    )
     if mode == "total":
         return Count(whole, length="known" if whole.due else "unknown")
 
