@@ -41,7 +41,7 @@ def _is_new_work(work: PseudoGradient, arrived_s: float, open_fault: _OpenFault)
         return False
     if fault.kind == KILL:  # work from before the kill may still be merged, and proves nothing
         return work.id.incarnation > open_fault.incarnation
-    if fault.who == SYNCER:  # any merge shows that the syncer merged_work again
+    if fault.who == SYNCER:  # any merge shows that the syncer works again
         return True
     return arrived_s >= fault.over_s
 

@@ -66,4 +66,4 @@ class BufferPool:
         """Free a buffer that no stream uses any more."""
         with self._freed:
             self._free.insert(0, buffer)
-            self._freed.notify()
+            self._freed.notify_all()  # a waiting install can't use every buffer
