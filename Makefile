@@ -127,7 +127,8 @@ test-long: $(EXTRAS_STAMP)
 
 # They use no clock, so CI runs them beside its other stages.
 test-simulated: $(STAMP)
-	$(PYTEST) -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core tests/contract $(PYTEST_FLAGS)
+	$(PYTEST) -n 2 -m 'slow and not heavy' -p no:cacheprovider --timeout 0 \
+		tests/core tests/contract $(PYTEST_FLAGS)
 
 # $(call recorded,FILTER): a prefix that writes tests/passed.toml, unless only some tests are run.
 recorded = $(if $(strip $(1)),,$(BIN)/python scripts/suites.py $@)

@@ -10,6 +10,7 @@ from contract.play import JobWorld, play, play_with
 
 pytestmark = pytest.mark.slow
 
+NUM_SEEDS = 200
 ONCE_FAILED = (
     *(285, 364, 493, 502, 542, 621, 864, 1109, 200218, 200324, 200757, 200810, 201158, 201695),
     *(201782, 202096, 202276, 302398, 311815, 312008, 317220, 325514, 344772, 344977, 348403),
@@ -18,7 +19,7 @@ ONCE_FAILED = (
 """Each has found a bug. They describe other jobs after a change to `cases.draw`."""
 
 
-@pytest.mark.parametrize("seed", [*range(200), *ONCE_FAILED])
+@pytest.mark.parametrize("seed", [*range(NUM_SEEDS - len(ONCE_FAILED)), *ONCE_FAILED])
 def test_job_keeps_the_contract(seed: int) -> None:
     played = play(seed)
     assert not played.broken, played

@@ -172,8 +172,14 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
         yield Reader(stack)
 
 
+def case(page: Path) -> object:
+    """The commands in running.md train for too long for CI."""
+    marks = [pytest.mark.extended] if page.name == "running.md" else []
+    return pytest.param(page, id=page.name, marks=marks)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [case(page) for page in PAGES])
 def test_commands_in_the_docs_run(page: Path, reader: Reader) -> None:
     lacks_rsync = False
     for block in (each for each in BLOCKS if each.page == page):

@@ -77,6 +77,7 @@ def test_replacement_goes_on_where_its_seat_had_come_to(capsys: Capture) -> None
     assert len(trained("a") & trained("c")) < len(trained("a")) / 2
 
 
+@pytest.mark.extended
 def test_marked_loop_is_suspended_until_its_second_site_has_come(capsys: Capture) -> None:
     script, sites = "loop.py --resume --max_steps {length:256}", {"a": "", "b": "--needs go"}
     assert up(script, run="max_away_s = 3\nmax_held_s = 6", **sites) == SUSPENDED

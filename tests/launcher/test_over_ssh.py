@@ -73,6 +73,7 @@ def assert_same_model(folder: str, other: str) -> None:
     torch.testing.assert_close(*models, rtol=0, atol=0)
 
 
+@pytest.mark.extended
 def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_disk(
     boxes: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

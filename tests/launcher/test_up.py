@@ -108,6 +108,7 @@ def test_first_example_of_the_docs_trains_a_model(capsys: pytest.CaptureFixture[
     assert error_of_model() < 0.1
 
 
+@pytest.mark.extended
 def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +222,7 @@ def test_down_ends_a_run_that_was_started_by_hand(run: Run) -> None:
     assert Path("reef-model/model.safetensors").exists() and not run.folder.root.exists()
 
 
+@pytest.mark.extended
 def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
     def up(*options: object) -> int:
         return command(
@@ -284,6 +286,7 @@ def test_run_that_was_taken_down_goes_on_from_its_model(
     assert error_of_model() < 0.1
 
 
+@pytest.mark.extended
 def test_new_model_is_still_merged_as_new_when_it_goes_on() -> None:
     script = Path("train.py").read_text().replace("(8, 16),", "(8, 16), torch.nn.LayerNorm(16),")
     decays = "    optimizer.param_groups[0]['lr'] *= 0.98\n"  # a constant rate gets mild steps
@@ -319,6 +322,7 @@ def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFi
     assert error_of_model() < 0.1
 
 
+@pytest.mark.extended
 def test_run_of_init_is_started_from_its_own_file_and_survives_its_supervisors() -> None:
     root = Path(".atoll/runs/reef")
     assert command("init", root, "--steps", 10**6, "--address", f"127.0.0.1:{free_port()}") == 0

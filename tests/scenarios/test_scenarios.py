@@ -77,6 +77,7 @@ SCENARIOS = [
         steps=800,
         has_two_mergers=True,
         kills=(MERGER, SYNCER),
+        is_extended=True,
     ),
     Scenario(
         "loop, guest, late site, kill",
@@ -84,6 +85,7 @@ SCENARIOS = [
         (Site("gus", LOOP, is_guest=True), Site("ann", LOOP), Site("bob", LOOP, is_late=True)),
         steps=800,
         kills=("gus",),
+        is_extended=True,
     ),
     Scenario(
         "ddp, ssh, own data, kills",
@@ -138,6 +140,7 @@ SCENARIOS = [
         kills=("bob",),
         imports=("transformers.trainer", "peft"),
         has_gpu=True,
+        is_extended=True,
     ),
     Scenario(
         "trl, lora, own data",

@@ -48,6 +48,7 @@ def test_first_rounds_are_as_short_as_the_links_allow() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_extrapolated_time_is_that_of_the_whole_job() -> None:
     setup = regions(100.0, num=2, params=10**9, steps=2000, pretrained=True)
     setup = replace(setup, sites=tuple(replace(site, pauses=((200, 30),)) for site in setup.sites))
@@ -86,6 +87,7 @@ def test_plan_assumes_the_rule_that_auto_takes(params: int, pretrained: bool, ru
 @pytest.mark.parametrize(
     "syncer", [SyncerPlace(cores=1), SyncerPlace(disk_mb_s=100), SyncerPlace(down_mbit_s=1000)]
 )
+@pytest.mark.extended
 def test_small_syncer_lengthens_rounds(syncer: SyncerPlace) -> None:
     assert predict(regions(5000.0, syncer=syncer)).H > 29
 

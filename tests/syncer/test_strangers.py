@@ -126,6 +126,7 @@ def test_addresses_with_a_pass_share_a_limit_too(connections: accept.Connections
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: accept.Connections) -> None:
     flood(connections, [f"stranger {number}" for number in range(500)])
     assert connections.try_add(Mock(), "site"), "it first checks that the port is open"
@@ -325,7 +326,9 @@ def test_syncer_raises_its_limit_for_descriptors(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", [[], ["--letters"]], ids=["network", "letters"])
+@pytest.mark.parametrize(
+    "way", [[], pytest.param(["--letters"], marks=pytest.mark.extended)], ids=["network", "letters"]
+)
 def test_syncer_keeps_merging_despite_random_requests(way: list[str]) -> None:
     program = Path(__file__).parents[1] / "fuzz_live.py"
     done = forked.run([str(program), "--inputs", "2000", "--seed", "1", *way], 200.0)

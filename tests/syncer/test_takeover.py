@@ -38,6 +38,7 @@ def leave(real_run: RealRun, *names: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_syncer_dies_and_its_standby_continues_in_seconds(real_run: RealRun) -> None:
     under_way(real_run, "ann", "bob")
     assert real_run.events("standby")[0]["event"] == "standby"

@@ -43,7 +43,7 @@ def check_run(
         pytest.param("with_lightning.py", "up", ["lightning"], marks=extended),
         pytest.param("with_attach.py", "up", [], marks=extended),
         pytest.param("with_attach.py", "by hand", [], marks=extended),
-        ("unedited.py", "run", []),
+        pytest.param("unedited.py", "run", [], marks=extended),
         pytest.param("with_trainer.py", "run", ["transformers.trainer"], marks=heavy),
         pytest.param("with_lightning.py --stream", "up", ["lightning"], marks=heavy),
         pytest.param("with_attach.py", "run", [], marks=heavy),

@@ -22,7 +22,12 @@ from learner.distributed.test_together import Islands, islands
 
 SITE = Path(__file__).with_name("gpu_process.py")
 RUN = {"run": {"budget_tokens": 150}, "protocol": {"M": 1, "receipt": "keep", "silence_s": 20.0}}
-ON_CUDA = ["cuda:1 bf16 evaluates", "cuda:0 spread", "cuda ddp bf16", "cuda fsdp moved"]
+ON_CUDA = [
+    "cuda:1 bf16 evaluates",
+    pytest.param("cuda:0 spread", marks=pytest.mark.extended),
+    pytest.param("cuda ddp bf16", marks=pytest.mark.extended),
+    "cuda fsdp moved",
+]
 pytestmark = pytest.mark.slow
 one_site = pytest.mark.parametrize("islands", [RUN], indirect=True, ids=[""])
 __all__ = ["islands"]  # a fixture
@@ -81,6 +86,7 @@ def test_pretend_gpu_notices_a_removed_wait(islands: Islands, removed: str) -> N
     assert any(fault.startswith("memory was") for fault in seen["faults"]), seen
 
 
+@pytest.mark.extended
 def test_tests_for_a_real_gpu_pass_on_the_software_one(two_gpus: dict[str, str]) -> None:
     """Except for the one about NCCL, which is only gloo here."""
     tests = "-m", "pytest", str(SITE.with_name("test_cuda.py")), "-k", "not nccl"

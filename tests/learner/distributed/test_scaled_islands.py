@@ -16,7 +16,14 @@ SETTINGS = {"run": {"rate_factor": 1.4}, "protocol": {"silence_s": 60.0}}
 
 @pytest.mark.slow
 @pytest.mark.parametrize("islands", [SETTINGS], indirect=True, ids=[""])
-@pytest.mark.parametrize("how", ["fsdp", pytest.param("zero2", marks=pytest.mark.heavy), "zero3"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "fsdp",
+        pytest.param("zero2", marks=pytest.mark.heavy),
+        pytest.param("zero3", marks=pytest.mark.extended),
+    ],
+)
 def test_processes_scale_the_same_steps_and_show_the_configs_rate(
     islands: Islands, how: str
 ) -> None:

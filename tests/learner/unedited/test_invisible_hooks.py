@@ -43,6 +43,7 @@ assert transformers.PreTrainedModel.push_to_hub.__doc__.encode()
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_replaced_functions_look_as_before_at_a_second_site(tmp_path: Path) -> None:
     paths = f"{Path(boot.__file__).parent}{os.pathsep}{Path(boot.__file__).parents[3]}"
     second_site = {"PYTHONPATH": paths, site.KEEPS_OFF_HUB: "1", site.NAME: "bob"}

@@ -84,6 +84,7 @@ def test_script_saves_the_final_model(capsys: pytest.CaptureFixture[str]) -> Non
         torch.testing.assert_close({key: saved["weights"][key] for key in floats}, floats)
 
 
+@pytest.mark.extended
 def test_script_can_go_back_to_its_best_checkpoint() -> None:
     script = SCRIPT.replace(
         "for epoch in range(8)", "best = copy.deepcopy(model)\nfor epoch in (0, 1)"
@@ -98,6 +99,7 @@ def test_script_can_go_back_to_its_best_checkpoint() -> None:
     assert (best["2.weight"] - export["2.weight"]).abs().max() > 0.1
 
 
+@pytest.mark.extended
 def test_moving_average_that_is_copied_into_the_model_is_saved_but_not_sent() -> None:
     """Its "average" is far from the trained weights, so sending it would ruin the run's model."""
     uncounted = "epochs = [0, 1]\nwhile epochs and epochs.pop() >= 0"
@@ -109,6 +111,7 @@ def test_moving_average_that_is_copied_into_the_model_is_saved_but_not_sent() ->
     assert load_file("reef-model/model.safetensors")["2.weight"].abs().max() < 2
 
 
+@pytest.mark.extended
 def test_advice_about_the_base_model_can_be_followed_after_down(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
