@@ -24,6 +24,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 gc.set_threshold(50_000)
 
 LONGEST_FILES = (
+    "test_rented_machines.py",
     "test_scenarios.py",
     "test_checks.py",
     "test_over_ssh.py",
