@@ -109,7 +109,7 @@ class FollowedRun:
             self._follower = None
 
     def report(self, loss: float) -> None:
-        """Show a downloaded-out loss on the run's dashboard."""
+        """Show a held-out loss on the run's dashboard."""
         tell_evaluation(self._watcher.invite, loss)
 
     def stop(self) -> None:
