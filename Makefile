@@ -123,8 +123,7 @@ test-slow: $(EXTRAS_STAMP)
 
 # The part of both that CI runs. Short tests fill the cores while the last scenarios finish.
 test-long: $(EXTRAS_STAMP)
-	$(LONG) -n 6 -m '(scenario or slow) and not extended and not heavy' --durations=30 \
-		$(PYTEST_FLAGS)
+	$(LONG) -m '(scenario or slow) and not extended and not heavy' --durations=30 $(PYTEST_FLAGS)
 
 # They use no clock, so CI runs them beside its other stages.
 test-simulated: $(STAMP)

@@ -220,6 +220,7 @@ def test_down_ends_a_run_that_was_started_by_hand(run: Run) -> None:
     assert command("down", "reef") == 0
     site.exits_with(0)
     assert Path("reef-model/model.safetensors").exists() and not run.folder.root.exists()
+    wait_until(lambda: not processes_of(Path.cwd()))  # the syncer exits by itself, a moment later
 
 
 @pytest.mark.extended
