@@ -38,7 +38,7 @@ from torch import Tensor, nn
 import atoll
 from atoll.common.observe.status import Status
 from atoll.common.protocol.addresses import Address
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder, invite_at
 from atoll.tensors.raw_bytes import byte_view

@@ -30,7 +30,7 @@ from atoll.common.protocol.invite import invite_to
 from atoll.common.protocol.passes import new_secret
 from atoll.common.store.bucket import BucketBlobs
 from atoll.common.store.interface import ANY, Body
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.syncer.service import SyncerOptions, SyncerService

@@ -26,7 +26,7 @@ from _common import machine, write_results
 
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))
 from lab import ACTIVATE, ROOT, Lab, lab, wait_until, why_not

@@ -18,7 +18,7 @@ from atoll.common.observe.dashboard.past import load_history
 from atoll.common.protocol.invite import read_invite
 from atoll.common.store.log.reader import read_run
 from atoll.common.store.log.snapshots import Kept
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.launcher.config.run_folder import RunFolder
 from leftovers import processes_of
 

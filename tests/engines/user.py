@@ -19,7 +19,7 @@ import lab as labs
 from atoll.common.observe.status import Status
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from lab import ACTIVATE, Lab, Machine, wait_until
 
 TRAIN = """

@@ -14,7 +14,7 @@ import pytest
 
 import warm
 from atoll.common.protocol.invite import read_invite
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text

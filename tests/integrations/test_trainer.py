@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 import atoll
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.learner.errors import JoinError
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, flats, syncer, tiny

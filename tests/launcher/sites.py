@@ -16,7 +16,7 @@ import pytest
 
 from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import Status
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder, invite_at
 from cli.served import command, served

@@ -100,7 +100,8 @@ def test_down_leaves_what_has_appeared_in_the_runs_folders(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("STATUS_S", "LETTER_S", "ENTRY_S"):  # no syncer will answer
-        monkeypatch.setattr(f"atoll.common.watcher.{name}", 0.05)
+        monkeypatch.setattr(f"atoll.common.syncer_client.{name}", 0.05)
+    monkeypatch.setattr("atoll.common.watcher.ENTRY_S", 0.05)
     assert command("init", "reef", "--at", root / "shared") == command("invite", "reef", "a") == 0
     write(root / "shared/reef" / ENTRY)
     write(root / "shared/reef/checkpoints/best.pt")

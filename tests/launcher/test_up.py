@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 
 from atoll.common.observe.status import load_status
 from atoll.common.protocol.invite import Invite
-from atoll.common.watcher import ask_to_stop, fetch_status
+from atoll.common.syncer_client import ask_to_stop, fetch_status
 from atoll.launcher import model_upload
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder, invite_at

@@ -23,7 +23,7 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import Invite, invite_to, write_invite
 from atoll.common.protocol.passes import new_secret
 from atoll.common.protocol.tls import make_certificate, write_credentials
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.core.troubles import OUTLIER, sentence
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.model.sources import from_syncer

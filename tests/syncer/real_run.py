@@ -14,7 +14,7 @@ import forked
 import warm
 from atoll.common.observe.tape.verify import VerifyReport, verify
 from atoll.common.protocol.invite import Invite, read_invite
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.demo.trainer.data import load_sources
 from atoll.demo.trainer.settings import DataSettings
 from atoll.launcher.config.ports import free_port

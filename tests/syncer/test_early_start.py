@@ -12,7 +12,7 @@ import torch
 
 from atoll.common.store.log.chain import Stored
 from atoll.common.store.log.reader import blobs_of
-from atoll.common.watcher import ask_to_stop
+from atoll.common.syncer_client import ask_to_stop
 from atoll.core.states import INITIAL
 from atoll.learner.errors import LearnerOverError
 from atoll.syncer.api.transfers import TransferDesk

@@ -28,7 +28,7 @@ from atoll.common.observe.status import Status
 from atoll.common.observe.tape.verify import verify
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite, text_of
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.demo.chaos.orders import DISK_FULL, obeying, pid_of
 from atoll.demo.file import parse_demo
 from atoll.launcher.config.ports import free_port

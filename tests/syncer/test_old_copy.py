@@ -11,7 +11,7 @@ from torch import nn
 
 import atoll
 from atoll.common.protocol.invite import Invite
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.launcher.config.ports import free_port
 from atoll.learner.learner import Learner
 from syncer.client import operators_invite, serving, settings_of, until

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.common.protocol.passes import Role, issue
 from atoll.common.store.log.reader import blobs_of, read_run
-from atoll.common.watcher import ask_to_revoke
+from atoll.common.syncer_client import ask_to_revoke
 from atoll.syncer.revocations import revocations_in
 from faulty_disk import Faults, FaultyDisk
 from syncer.client import (

@@ -17,7 +17,8 @@ from atoll.cli.output import AsJson, OperatedRun, print_json
 from atoll.cli.summary import json_summary
 from atoll.cli.watch import status_line
 from atoll.common.protocol.invite import Invite, read_invite
-from atoll.common.watcher import UnreachableError, ask_to_retire, ask_to_revoke, history_of
+from atoll.common.syncer_client import UnreachableError, ask_to_retire, ask_to_revoke
+from atoll.common.watcher import history_of
 from atoll.core.settings import SettingsError
 from atoll.deleting import delete_file
 from atoll.launcher.config.run_folder import RunFolder, invite_at, watcher_at

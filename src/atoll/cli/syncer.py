@@ -30,7 +30,7 @@ from atoll.common.observe.status import Status, is_at_rest, load_status
 from atoll.common.protocol import site
 from atoll.common.protocol.addresses import parse_address, refuse_plain_listener
 from atoll.common.store import StoreError
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_file import ignored_changes
 from atoll.launcher.config.run_folder import RunFolder, invite_at

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from atoll.common.links import LinkError
 from atoll.common.observe.tape.read import read_tapes
 from atoll.common.protocol.invite import read_invite
-from atoll.common.watcher import tell_evaluation
+from atoll.common.syncer_client import tell_evaluation
 from atoll.demo.file import DemoFile
 from atoll.demo.healing import heal
 from atoll.demo.report import KILL, Fault, Report, build_report

@@ -16,14 +16,8 @@ from contextlib import suppress
 
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.log.reader import has_begun
-from atoll.common.watcher import (
-    Poll,
-    RefusedHereError,
-    UnreachableError,
-    Watcher,
-    ask_to_stop,
-    has_syncer,
-)
+from atoll.common.syncer_client import RefusedHereError, UnreachableError, ask_to_stop, has_syncer
+from atoll.common.watcher import Poll, Watcher
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.states import FINISHING, INITIAL

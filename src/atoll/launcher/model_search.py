@@ -41,7 +41,8 @@ from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.log.reader import has_begun, read_run
 from atoll.common.store.log.versions import stored_model
 from atoll.common.store.places import store_at
-from atoll.common.watcher import Poll, RefusedHereError, UnreachableError, Watcher, history_of
+from atoll.common.syncer_client import RefusedHereError, UnreachableError
+from atoll.common.watcher import Poll, Watcher, history_of
 from atoll.core.reasons import ENDED
 from atoll.core.states import INITIAL
 from atoll.launcher.config.sites import HERE, SYNCER

@@ -15,7 +15,8 @@ from pathlib import Path
 
 from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import Status
-from atoll.common.watcher import Poll, RefusedHereError, Watcher
+from atoll.common.syncer_client import RefusedHereError
+from atoll.common.watcher import Poll, Watcher
 from atoll.core.reasons import ENDED
 from atoll.launcher.config.run_folder import RunFolder, invite_at
 from atoll.launcher.config.sites import HERE, SYNCER

@@ -24,7 +24,8 @@ import msgspec
 
 from atoll.common.protocol.addresses import Address
 from atoll.common.store.disk import write_whole
-from atoll.common.watcher import RefusedHereError, Watcher
+from atoll.common.syncer_client import RefusedHereError
+from atoll.common.watcher import Watcher
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file
 from atoll.launcher.config.ports import LOOPBACK, free_port

@@ -24,7 +24,7 @@ from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.common.store.disk import write_whole
 from atoll.common.store.places import checked_place, is_bucket
-from atoll.common.watcher import has_syncer
+from atoll.common.syncer_client import has_syncer
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.deleting import delete_file
 from atoll.launcher.config.new_folder import refuse_taken

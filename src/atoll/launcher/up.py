@@ -24,18 +24,16 @@ from typing import assert_never
 
 from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.store.log import documents
-from atoll.common.watcher import (
-    Poll,
+from atoll.common.syncer_client import (
     RefusedHereError,
     UnknownInviteError,
-    Watcher,
     ask_to_retire,
     ask_to_revoke,
-    dashboard_address,
     tell_done,
     tell_given_up,
     tell_sites,
 )
+from atoll.common.watcher import Poll, Watcher, dashboard_address
 from atoll.core.events import SitesListed
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file

@@ -43,7 +43,7 @@ from atoll.common.store.interface import ANY, Blobs
 from atoll.common.store.log.entries import Revoked
 from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.log.reader import read_run
-from atoll.common.watcher import UnreachableError, ask_to_revoke, fetch_status
+from atoll.common.syncer_client import UnreachableError, ask_to_revoke, fetch_status
 from atoll.learner.errors import JoinError, LearnerOverError
 from atoll.learner.first_contact import FirstContact
 from atoll.learner.follower import follow_run

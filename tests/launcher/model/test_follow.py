@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.common.watcher import ask_to_stop, fetch_status
+from atoll.common.syncer_client import ask_to_stop, fetch_status
 from atoll.launcher.model.sources import from_syncer
 from syncer.client import Merger, begun, operators_invite, serving, settings_of, until
 

@@ -24,7 +24,7 @@ from atoll.common.protocol.invite import invite_to, read_invite
 from atoll.common.protocol.tls import make_certificate, server_context, write_credentials
 from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.log.reader import blobs_of, read_run
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.model.sources import from_syncer
 from atoll.syncer.merger import MergerLost, pool

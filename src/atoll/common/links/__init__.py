@@ -17,8 +17,9 @@ from `bulk_connection.py`, `rate_limit.py`, and the errors in this file.
 To add a third transport, you need:
 
 1. A subclass of `Transport` that implements `connect`, `control`, `put`, `get` and `chain`.
-2. A field in the invite that selects it, and a case in `choice.transport_for`. `common/watcher.py`
-   and `learner/follower.py` choose for themselves, so they need a case too.
+2. A field in the invite that selects it, and a case in `choice.transport_for`.
+   `common/syncer_client.py`, `common/watcher.py` and `learner/follower.py` choose for themselves,
+   so they need a case too.
 3. A counterpart in the syncer that, like the mailbox, passes requests to `syncer/api/commands.py`
    and control messages to `syncer/link.py`. That keeps all checks of untrusted input in one place.
 """

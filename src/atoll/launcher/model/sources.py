@@ -39,7 +39,7 @@ from atoll.common.store.log.chain import VERSIONS
 from atoll.common.store.log.reader import read_run, read_run_in
 from atoll.common.store.log.snapshots import Kept, read_snapshot, snapshot_name
 from atoll.common.store.log.versions import stored_model
-from atoll.common.watcher import fetch_status
+from atoll.common.syncer_client import fetch_status
 from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING, INITIAL
 from atoll.launcher.config.run_file import read_run_file

@@ -33,7 +33,8 @@ from atoll.common.protocol.invite import Invite, invite_in, text_of
 from atoll.common.protocol.private import replace_private
 from atoll.common.store.disk import write_whole
 from atoll.common.store.log import OtherRun
-from atoll.common.watcher import Poll, RefusedHereError, Watcher, tell_given_up
+from atoll.common.syncer_client import RefusedHereError, tell_given_up
+from atoll.common.watcher import Poll, Watcher
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import FINISHING
 from atoll.launcher.config.ports import LOOPBACK, free_port

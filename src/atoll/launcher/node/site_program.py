@@ -24,7 +24,7 @@ from atoll.common.protocol import site
 from atoll.common.protocol.invite import Invite
 from atoll.common.store import StoreError
 from atoll.common.store.places import store_at
-from atoll.common.watcher import announce_final_loss, fetch_status, tell_done, tell_final_loss
+from atoll.common.syncer_client import announce_final_loss, fetch_status, tell_done, tell_final_loss
 from atoll.core import problems
 from atoll.core.explain import explain
 from atoll.core.reasons import ENDED

@@ -15,7 +15,7 @@ from pathlib import Path
 from atoll.common.links.endpoint import find_invite
 from atoll.common.protocol import site
 from atoll.common.protocol.invite import Invite
-from atoll.common.watcher import announce_final_loss, fetch_status, tell_done
+from atoll.common.syncer_client import announce_final_loss, fetch_status, tell_done
 from atoll.core import problems
 from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.learner.errors import LearnerOverError
