@@ -2,7 +2,7 @@
 
 All modules in `core/method/` share one `MethodState`. It consists of plain values, so that it can
 be saved in a snapshot and restored. Snapshots store fields by name, so a renamed field needs an
-entry in `common/store/log/core_state.py`. Points in time are on the syncer's clock. `NEVER` is
+entry in `common/store/log/method_0_6.py`. Points in time are on the syncer's clock. `NEVER` is
 infinity, so `-NEVER` means that something hasn't happened yet. A *record* is a decision in the
 run's log (`records.py`).
 
