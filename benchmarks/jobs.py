@@ -19,7 +19,7 @@ from itertools import count, islice
 from _common import write_results
 
 from atoll.simulator.jobs import PlayedJob
-from atoll.simulator.prediction import job_of
+from atoll.simulator.predict import job_of
 from atoll.simulator.prediction_input import PredictedSite, Setup, SyncerPlace
 
 LOADS_S = (180, 600, 300, 480, 240, 540, 360, 420)

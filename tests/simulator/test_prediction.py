@@ -14,7 +14,8 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.plan_file import read_setup
 from atoll.simulator import costs
 from atoll.simulator.jobs import PlayedJob
-from atoll.simulator.prediction import Prediction, job_of, predict
+from atoll.simulator.predict import job_of, predict
+from atoll.simulator.prediction import Prediction
 from atoll.simulator.prediction_input import Bucket, PredictedSite, Setup, SyncerPlace, setup_from
 from atoll.tensors.sizes import encoded_bytes
 

@@ -1,6 +1,6 @@
 """Simulates a whole training job with default settings, at its real size and speed.
 
-`atoll plan` (`prediction.py`) and `benchmarks/jobs.py` use this to find out how long a run and its
+`atoll plan` (`predict.py`) and `benchmarks/jobs.py` use this to find out how long a run and its
 rounds take. There are no tensors, only their sizes. The syncer's and the learners' state machines
 are the real ones, so their decisions about rounds, links and the end of the run show in the result.
 No failures are injected.

@@ -1,33 +1,26 @@
-"""`atoll plan`: predicts the duration and the cost of a run with default settings.
+"""The result of `atoll plan`: a run's duration, its cost, and what it needs at each site.
 
-`predict` takes a `Setup` (`prediction_input.py`), and works in two stages:
+`predict.py` simulates the run, to find its duration and the length of its *rounds*. A round is one
+merge of every fragment of the model, so each site sends and receives all parameters once per round.
 
-1. It simulates the run with the real decision logic (`jobs.py`). That gives the run's duration, its
-   start-up time, and the length of its *rounds*. A round is one merge of every fragment of the
-   model, so each site sends and receives all parameters once per round.
-2. `Prediction` derives everything else from these results by formulas. Its base classes estimate
-   the traffic (`round_traffic.py`) and the syncer's needs (`syncer_load.py`). This file adds the
-   sites' needs and the totals. Interruptions aren't simulated: their expected cost is added here.
+`Prediction` derives everything else from these results by formulas. Its base classes estimate the
+traffic (`round_traffic.py`) and the syncer's needs (`syncer_load.py`). This file adds the sites'
+needs and the totals. Interruptions aren't simulated: their expected cost is added here.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import fmean
 
-from atoll.core.placeholders import division_of
 from atoll.core.quality import LAST_ROUND, Extent
-from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings
+from atoll.core.settings import ProtocolSettings
 from atoll.simulator import costs
 from atoll.simulator.bucket_requests import hourly_request_cost
-from atoll.simulator.jobs import PlayedJob, TrainingJob
-from atoll.simulator.network import Link, SiteSpec
-from atoll.simulator.prediction_input import PredictedSite, Setup
-from atoll.simulator.round_traffic import HOUR_S, MEGABIT_BYTES, link_s
+from atoll.simulator.prediction_input import PredictedSite
+from atoll.simulator.round_traffic import HOUR_S, link_s
 from atoll.simulator.syncer_load import FULL_BYTES, SyncerLoad
-from atoll.syncer.settings import settings_from
-from atoll.tensors.settings import BITS, codec_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,106 +185,3 @@ class Prediction(SyncerLoad):
         """How many times faster this run is than data-parallel training."""
         tokens = sum(site.step_tokens for site in self.setup.sites)
         return self.tokens_s * self.data_parallel_step_s / tokens
-
-
-def _with_shortest_rounds(setup: Setup) -> Prediction:
-    """A prediction with the default round length, as if no link or machine were a bottleneck."""
-    settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
-    protocol = settings.protocol.for_model(setup.params)
-    return Prediction(
-        setup,
-        P=protocol.P,
-        H=protocol.H,
-        first_H=protocol.interval_steps(0),
-        uplink=settings.uplink,
-        downlink=settings.merge.downlink_codec,
-    )
-
-
-def job_of(setup: Setup) -> TrainingJob:
-    """Convert a setup to the job that `PlayedJob` simulates."""
-    run = _with_shortest_rounds(setup)
-    syncer = setup.syncer
-    # The syncer writes to a bucket once, however many sites read from it.
-    up_mbit_s = syncer.up_mbit_s * (len(setup.sites) if setup.bucket else 1)
-    return TrainingJob(
-        setup.params,
-        tuple(_spec_of(site, run) for site in setup.sites),
-        {site.name: site.step_tokens for site in setup.sites},
-        steps=setup.steps,
-        tokens=0 if setup.steps else min(setup.all_tokens, LARGEST_BUDGET),
-        is_new=not setup.pretrained,
-        dtype=setup.dtype,
-        merging_s=run.merging_s,
-        storing_s=run.storing_s,
-        syncer_link=Link(
-            up_bytes_s=up_mbit_s * MEGABIT_BYTES, down_bytes_s=syncer.down_mbit_s * MEGABIT_BYTES
-        ),
-    )
-
-
-def _spec_of(site: PredictedSite, run: Prediction) -> SiteSpec:
-    """Describe a site in the simulator's units."""
-    link = Link(
-        delay_s=run.round_trip_s(site) / 2,
-        up_bytes_s=site.up_mbit_s * MEGABIT_BYTES,
-        down_bytes_s=site.down_mbit_s * MEGABIT_BYTES,
-    )
-    # A round's encoding and decoding. The simulator wants one of the two, for one fragment.
-    both_ways_s = run.coding_s(site) + costs.FIRST_PROCESS_S * run.setup.params
-    return SiteSpec(
-        site.name,
-        site.step_s,
-        link=link,
-        joins_at_s=site.load_s,
-        weights="same" if run.setup.pretrained else "",
-        num_processes=site.num_processes,
-        coding_s=both_ways_s / 2 / run.P,
-        pauses=site.pauses,
-    )
-
-
-def predict(setup: Setup) -> Prediction:
-    """Predict how a run with default settings will go on these sites and links.
-
-    By default the sites divide the config's gradient accumulation. With an accumulation of 8, four
-    sites take four times as many steps, each a quarter as large. Both variants are then predicted.
-    """
-    undivided = _simulate(setup)
-    division = division_of(setup.accumulation, len(setup.sites))
-    if division == 1:
-        return undivided
-    sites = tuple(
-        replace(
-            site, step_s=site.step_s / division, step_tokens=math.ceil(site.step_tokens / division)
-        )
-        for site in setup.sites
-    )
-    divided = _simulate(replace(setup, sites=sites, steps=division * setup.steps))
-    return replace(divided, division=division, undivided=undivided)
-
-
-def _simulate(setup: Setup) -> Prediction:
-    """Simulate the setup as it is, and return a prediction with the rounds that were observed."""
-    shortest = _with_shortest_rounds(setup)
-    played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
-    interval = played.interval  # the round length and the codecs that the syncer chose
-    # However fast the links are, the sites need some time to handle each fragment.
-    min_fragment_s = played.world.syncer.core.state.buffer_gap_s
-    shortest_round_s = shortest.P * min_fragment_s
-    min_round_steps = max(interval.steps, round(shortest_round_s / shortest.step_s))
-    # The run doesn't wait for a site whose link is too slow, so the estimates leave it out.
-    counted = tuple(site for site in setup.sites if site.name not in interval.too_slow)
-    uplinks = [codec_of(interval.up_coding(site.name), shortest.uplink) for site in counted]
-    return replace(
-        shortest,
-        uplink=max(uplinks, key=lambda codec: BITS[codec]),
-        downlink=codec_of(interval.down_coding, shortest.downlink),
-        setup=replace(setup, sites=counted),
-        H=max(shortest.H, min_round_steps),
-        first_H=max(shortest.first_H, min_round_steps),
-        interval=interval,
-        played_s=played.took_s,
-        start_s=played.start_s,
-        tau=played.tau,
-    )

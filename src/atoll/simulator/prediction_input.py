@@ -2,7 +2,7 @@
 
 `setup_from` builds a `Setup` from the tables of a TOML file, or from the command's options. Each
 field's name is a key of that file, and its annotation gives the limits that are checked on reading.
-`prediction.py` predicts how a run with this setup will go.
+`predict.py` predicts how a run with this setup will go.
 """
 
 from __future__ import annotations

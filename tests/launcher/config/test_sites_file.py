@@ -18,7 +18,7 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.engines import label_of
 from atoll.launcher.working_folder import pack_working_folder
-from atoll.simulator.prediction import predict
+from atoll.simulator.predict import predict
 from cli.served import command
 
 NO_RUN = RunFolder(Path("unused"))
