@@ -1,8 +1,7 @@
-"""A simulated learner: a training loop, and a driver that carries out the real core's effects.
+"""A simulated learner: a training loop, on top of the driver in `learner_process.py`.
 
-The *core* is the learner's state machine: `tell` passes it an event, and it returns *effects*,
-which are requests such as "upload this". `World` creates one `LearnerNode` per site. Tests and
-`atoll.simulate` inject faults through methods such as `kill`, `freeze` and `cut_link`.
+`World` creates one `LearnerNode` per site. The base class runs the learner's *core* (its state
+machine, which takes events through `tell`), and schedules the loop's actions (`_after`).
 
 The model may only be touched at a *boundary*, which is the moment between two optimizer steps.
 There the loop carries out the core's orders: a *cut* copies a fragment to compute its
@@ -20,24 +19,19 @@ have to agree on orders, token counts and stopping, and they do so during the fo
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.state import JOINING, OVER, TRAINING
 from atoll.core.workload.lease_reader import LeaseReader
+from atoll.simulator.learner_process import RECONNECT_S, LearnerProcess
 from atoll.simulator.network import SiteSpec
-from atoll.simulator.transfers import SimulatedTransfers
-from atoll.simulator.wire import Lane
 from atoll.tensors.sizes import MAX_BUFFERS
 
 if TYPE_CHECKING:
     from atoll.simulator.world import World
 
-RECONNECT_S = 0.5
-"""The least time between two attempts to reach the syncer."""
 IDLE_BOUNDARY_S = 0.001
 """The time between two boundaries while the loop takes no steps."""
 STEP_TIME_SMOOTHING = 0.2
@@ -48,55 +42,31 @@ SAMPLES_PER_STEP = 4
 """The number of leased samples that a simulated step trains on."""
 
 
-class LearnerNode:
+class LearnerNode(LearnerProcess):
     """One simulated site. If its process is killed, a new one can start under the same name.
 
         to simulate              call                        the loop     the driver
         a crash                  `kill`, then `revive`       is gone      is gone
         a paused process         `freeze`                    pauses       pauses
+        a network outage         `cut_link`, `restore_link`  runs         tries to reconnect
         a hang                   `stall`                     pauses       runs
         an announced pause       `evaluate`                  pauses       tells the syncer
-        a network outage         `cut_link`, `restore_link`  runs         tries to reconnect
         a planned exit           `leave` or `finish`         ends         sends the last work
 
     `studies/chips/fleet.py` and some tests override methods of the training loop.
     """
 
     def __init__(self, world: World, spec: SiteSpec):
-        self.world = world
-        self.spec = spec
-        self.name = spec.name
-        self.rng = random.Random(f"messages {world.conditions.seed} {spec.name}")
-        """Random numbers for the link. Step times have their own generator, `step_rng`."""
         self.step_rng = random.Random(f"steps {world.conditions.seed} {spec.name}")
-        self.process_number = 0
-        """Counts the site's processes, so that a dead process's scheduled actions are dropped."""
-        self.alive = False
-        """Whether the site's process exists. It may be frozen, or have left the run."""
-        self.link_up = True
-        """False between `cut_link` and `restore_link`."""
+        """Random numbers for the step times."""
         self.stalled_until_s = 0.0
         """The training loop finishes no step before this time."""
-        self.next_defect = ""
-        """What is wrong with the next upload: "non_finite", "checksum", "size", or nothing."""
         self.boast = 1
         """The learner multiplies its token counts by this factor. An honest learner has 1."""
-        self._reset_process()
-        self.up = Lane()
-        """The queue of the site's uploads."""
-        self.down = Lane()
-        """The queue of the site's downloads."""
-
-    # ------------------------------------------------------------ the process
+        super().__init__(world, spec)
 
     def _reset_process(self) -> None:
-        """Reset all state that is lost when the process exits."""
-        self.core = LearnerCore(self.world.settings, self.name, self.world.run.layout)
-        self.transfers = SimulatedTransfers(self, self._after)
-        self.frozen = False
-        """Whether the whole process is paused, including its driver."""
-        self.connection = 0
-        """The number of the open connection to the syncer; 0 if there is none."""
+        super()._reset_process()
         self.queued: list[fx.CutOrder | fx.InstallOrder] = []
         """Orders that wait for a buffer."""
         self.cuts: dict[int, fx.CutOrder] = {}
@@ -117,57 +87,12 @@ class LearnerNode:
         """The tokens that it claims for these steps."""
         self.step_s = 0.0
         """The loop's smoothed estimate of its step time; 0 until it has one."""
-        self._deferred: list[Callable[[], None]] = []
-        """Actions that became due while the process was frozen."""
-        self.over_code = ""
-        """The reason code with which the core ended; empty while it takes part."""
         self.leases = LeaseReader()
         """Tracks how far the loop has read the blocks of the dataset that it was given."""
         self.repeats = 0
         """How many samples the loop has repeated because it had too few leased samples."""
 
-    def start(self) -> None:
-        """Start a new process, which joins under the site's name."""
-        assert not self.alive
-        self.process_number += 1
-        self.alive = True
-        self._reset_process()
-        self.world.payload.start(self.name)
-        join = ev.JoinAsked(
-            process=f"{self.name}#{self.process_number}",
-            plan=self.world.payload.plan(self.name),
-            may_use_own=bool(self.spec.weights),
-            training=self.world.payload.training(self.name),
-        )
-        self.tell(join)
-
-    def kill(self) -> None:
-        """Simulate SIGKILL: the process is gone, with everything in its memory."""
-        if not self.alive:
-            return
-        self.alive = False
-        self.disconnect("the process is gone", learner_notices=False)
-
-    def revive(self) -> None:
-        """Start a new process, unless the current process still takes part in the run."""
-        if self.core.state.phase == OVER:
-            self.kill()
-        if not self.alive:
-            self.start()
-
-    def freeze(self, for_s: float) -> None:
-        """Simulate SIGSTOP, and SIGCONT after `for_s`. Events are queued in between."""
-        self.frozen = True
-        number = self.process_number
-
-        def thaw() -> None:
-            if self.process_number == number and self.alive:
-                self.frozen = False
-                deferred, self._deferred = self._deferred, []
-                for action in deferred:
-                    action()
-
-        self.world.clock.after(for_s, thaw)
+    # ------------------------------------------------------------ pausing and ending the loop
 
     def stall(self, for_s: float) -> None:
         """Hang the training loop for `for_s`. The driver keeps running."""
@@ -200,40 +125,10 @@ class LearnerNode:
         self.leave()
         tell_syncer()
 
-    def cut_link(self) -> None:
-        """Break the link until `restore_link`."""
-        self.link_up = False
-        self.disconnect("the link is cut", learner_notices=True)
+    # ------------------------------------------------------------ following the core
 
-    def restore_link(self) -> None:
-        """Repair the link after `cut_link`. The learner reconnects at its next attempt."""
-        self.link_up = True
-
-    def _after(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Run `action` after a delay, if this process still exists then."""
-        number = self.process_number
-
-        def run() -> None:
-            if self.alive and self.process_number == number:
-                if self.frozen:
-                    self._deferred.append(run)
-                else:
-                    action()
-
-        self.world.clock.after(delay_s, run)
-
-    # ------------------------------------------------------------ driving the core
-
-    def tell(self, event: ev.LearnerEvent) -> None:
-        """Pass an event to the core, and carry out the effects."""
-        if not self.alive:
-            return
-        if self.frozen:
-            self._deferred.append(lambda: self.tell(event))
-            return
-        for effect in self.world.handle(self.name, self.core, event):
-            self._carry_out(effect)
-        self.world.set_timer(self)  # for the core's next deadline
+    def _after_event(self) -> None:
+        """Wake an idle loop if the core has work for it."""
         if self.has_stopped and not self._must_stop and self.core.state.phase == TRAINING:
             # The loop had stopped at the run's end, but the run has been made longer since.
             self.has_stopped = False
@@ -245,8 +140,6 @@ class LearnerNode:
 
     def _carry_out(self, effect: fx.Effect) -> None:
         match effect:
-            case fx.Say():
-                self.world.send_up(self, effect.message)
             case fx.CutOrder() | fx.InstallOrder():
                 self.queued.append(effect)
                 if self._is_one_process:  # several processes do this at a boundary
@@ -255,30 +148,12 @@ class LearnerNode:
                 self.queued = [order for order in self.queued if order.fragment != effect.fragment]
                 self.cuts.pop(effect.fragment, None)
                 self.installs.pop(effect.fragment, None)
-            case fx.Upload():
-                self.transfers.upload(effect.pseudo_gradient)
-            case fx.Fetch():
-                self.transfers.fetch(effect)
-            case fx.Forget():
-                self.world.payload.forget(self.name, effect.fragment, effect.id.number)
-            case fx.Connect():
-                self._connect()
-            case fx.UploadInitial():
-                self.transfers.upload_initial(effect.fragments)
-            case fx.ReadOwn():
-                self.transfers.read_own_weights()
             case fx.Joined():
                 self._schedule_step()
                 if self.world.run.dataset_items:  # ask for leases before the first step ends
                     self._after(0.0, self._boundary)
-            case fx.Over():
-                self.over_code = effect.reason.code
-                link = self.spec.link
-                # Stay connected for a round trip, so that the last messages can arrive.
-                goodbye_s = 2 * link.delay_s + link.jitter_s
-                self._after(goodbye_s, lambda: self.disconnect("left", learner_notices=False))
-            case _:  # the other effects need no action in a simulation
-                pass
+            case _:
+                super()._carry_out(effect)
 
     # ------------------------------------------------------------ the training loop
 
@@ -427,41 +302,3 @@ class LearnerNode:
     def _cuts_due(self) -> tuple[int, ...]:
         """The fragments to cut now: all that are ready. A subclass may put some off."""
         return tuple(sorted(self.cuts))
-
-    # ------------------------------------------------------------ the connection
-
-    def _connect(self) -> None:
-        """Begin to connect. If that isn't possible now, try again after a random pause."""
-        if self._reaches_the_syncer and not self.connection:
-            self._after(self.spec.link.delay_s, self._finish_connecting)
-        else:
-            self._after(RECONNECT_S * (1 + self.rng.random()), self._retry_connect)
-
-    @property
-    def _reaches_the_syncer(self) -> bool:
-        return self.link_up and self.world.syncer.alive
-
-    def _retry_connect(self) -> None:
-        if not self.connection and self.core.state.phase != OVER:
-            self._connect()
-
-    def _finish_connecting(self) -> None:
-        """Complete the connection, unless the link or the syncer has failed in the meantime."""
-        if self.connection or self.core.state.phase == OVER:
-            return
-        if not self._reaches_the_syncer:
-            self._connect()
-            return
-        self.connection = next(self.world.connection_numbers)
-        if self.spec.is_guest:  # a real syncer learns this from the site's credential
-            self.world.syncer.tell(ev.Invited(self.name, is_guest=True))
-        self.tell(ev.LinkUp())
-
-    def disconnect(self, why: str, *, learner_notices: bool) -> None:
-        """Break the connection. The syncer always notices at once."""
-        if not self.connection:
-            return
-        self.connection = 0
-        self.world.syncer.tell(ev.Disconnected(self.name, self.core.state.process, why))
-        if learner_notices and self.alive:
-            self.tell(ev.LinkDown(why))

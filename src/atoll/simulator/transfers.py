@@ -1,4 +1,4 @@
-"""Simulates a learner's uploads and downloads of model fragments, for `LearnerNode`.
+"""Simulates a learner's uploads and downloads of model fragments, for `LearnerProcess`.
 
 Each public method of `SimulatedTransfers` carries out one request of the learner's core (its state
 machine). It computes how long the transfer takes on the site's link, and after that time tells the
@@ -38,7 +38,7 @@ NO_VERSION = -1
 
 
 class TransferringNode(Protocol):
-    """The attributes of a `LearnerNode` that its transfers use."""
+    """The attributes of a `LearnerProcess` that its transfers use."""
 
     world: World
     name: str
