@@ -1,5 +1,4 @@
-"""Sums up a run's status in one word with a reason: what `watch`, `up` and the dashboard show
-first.
+"""Sums up a run's status in one word with a reason, for `atoll watch`, `up` and the dashboard.
 
     starting      merging hasn't begun
     healthy       fragments are being merged, and nothing is wrong
@@ -11,18 +10,18 @@ first.
 The syncer calls `Health.judge` about once a second. Little is remembered between calls: when the
 state last changed, the recent merges, and the recent losses.
 
-The model is split into *fragments*, which are merged in turn. Each merge gives a fragment its next
-version. A *sync interval* (H) is the number of steps in which every fragment is merged once.
+The model is split into *fragments*, which are merged in turn. A *sync interval* (H) is the number
+of steps in which every fragment is merged once.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from atoll.common.observe.rising_loss import LossWatch
 from atoll.common.observe.status import HealthStatus, LearnerStatus, Status, outcome_in
+from atoll.common.observe.stuck_fragments import StuckFragmentWatch
 from atoll.core import problems
 from atoll.core.explain import BY_HAND, Audience, explain
 from atoll.core.reasons import SUSPENDED
@@ -42,19 +41,6 @@ LATE_INTERVALS = 2
 """The run counts as stopped after this many sync intervals without a merge."""
 SHORTEST_LATE_S = 10.0
 """The least time without a merge before the run counts as stopped, however short its steps are."""
-MISSED_TURNS = 4
-"""Fragments take turns. A fragment is stuck if it hasn't been merged for more than `STUCK_AFTER_S`,
-while another one has been merged this many times.
-"""
-STUCK_AFTER_S = 60.0
-"""The least time without a merge before a fragment counts as stuck: twice a first round's limit."""
-
-
-class _LastMerge(NamedTuple):
-    """When a fragment's last merge was seen, and the versions of all fragments at that time."""
-
-    seen_s: float
-    versions: list[int]
 
 
 @dataclass(slots=True)
@@ -72,14 +58,12 @@ class Health:
     """The run's number of merges, in the last status."""
     _last_merge_s: float = 0.0
     """When the last merge was seen or, if there hasn't been one, when merging could begin."""
-    _not_expected_s: float = 0.0
-    """The last time that no merge could be expected, such as when no learner was training."""
+    _last_excused_s: float = 0.0
+    """The last time that there was a good reason not to merge, such as no learner training."""
     _has_merged: bool = False
     """Whether this process has seen a merge."""
-    _fragment_merges: list[_LastMerge] = field(default_factory=list)
-    """Each fragment's last merge, by fragment number."""
+    _stuck_fragments: StuckFragmentWatch = field(default_factory=StuckFragmentWatch)
     _losses: LossWatch = field(default_factory=LossWatch)
-    """Detects a rising loss."""
 
     def judge(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
@@ -105,7 +89,7 @@ class Health:
         # On a slow link, a learner may spend minutes downloading the model before its first step.
         any_training = any(map(_is_training, status.get("learners", {}).values()))
         if status["waiting"] or status.get("pause") or not any_training:
-            self._not_expected_s = now_s
+            self._last_excused_s = now_s
         could_merge = self._has_merged or any_training
         is_first_status = not self._state
         if is_first_status or status["phase"] not in (TRAINING, FINISHING) or not could_merge:
@@ -115,32 +99,6 @@ class Health:
         elif merges > self._num_merges:
             self._num_merges, self._last_merge_s = merges, now_s
             self._has_merged = True
-
-    def _find_stuck_fragment(self, now_s: float, status: Status) -> str:
-        """Describe a fragment that is stuck while others are being merged; empty if there is none.
-
-        The time since the last merge doesn't show that: with seven of eight fragments stuck, merges
-        still happen. A timeout per fragment isn't enough either, because slow learners and a long H
-        delay all fragments.
-        """
-        fragments = status.get("fragments", [])
-        versions = [fragment["version"] for fragment in fragments]
-        if not self._fragment_merges:
-            self._fragment_merges = [_LastMerge(now_s, versions)] * len(versions)
-        stuck = []  # each as the time of its last merge, and its number
-        for index, last in enumerate(self._fragment_merges):
-            # The most merges that any fragment has had since this fragment's last merge.
-            missed = max(new - old for new, old in zip(versions, last.versions, strict=True))
-            if versions[index] != last.versions[index]:
-                self._fragment_merges[index] = _LastMerge(now_s, versions)
-            elif missed >= MISSED_TURNS and now_s - last.seen_s > STUCK_AFTER_S:
-                stuck.append((last.seen_s, index))
-        if not stuck:
-            return ""
-        since_s, oldest = min(stuck)
-        more = f" (and {len(stuck) - 1} more)" if len(stuck) > 1 else ""
-        why = fragments[oldest]["refused"] or fragments[oldest]["doing"] or "it isn't being called"
-        return f"fragment {oldest}{more} was last merged {now_s - since_s:.0f} s ago: {why}"
 
     def _state_of(self, now_s: float, status: Status) -> tuple[str, list[problems.Problem]]:
         """The run's state, and the problems that explain it. The first case that applies wins."""
@@ -162,7 +120,7 @@ class Health:
         # Waiting before the first merge, such as for more sites, is part of a normal start.
         if phase != TRAINING or (waiting and not self._num_merges):
             return STARTING, waiting
-        gap_s = now_s - max(self._last_merge_s, self._not_expected_s)
+        gap_s = now_s - max(self._last_merge_s, self._last_excused_s)
         is_late = gap_s > self._allowed_gap_s(status)
         if waiting or is_late:
             cause = waiting or _as_problems(_describe_delay(status))
@@ -170,7 +128,7 @@ class Health:
         loss_warning = self._losses.warning(status)  # always call this: it also records the losses
         # Show the syncer's own trouble first, and then at most one symptom.
         symptom = (
-            _as_problems(self._find_stuck_fragment(now_s, status))
+            _as_problems(self._stuck_fragments.warning(now_s, status))
             or degraded
             or _as_problems(loss_warning)
         )
