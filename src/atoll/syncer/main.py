@@ -233,8 +233,7 @@ class SyncerProcess:
                 break
         service.wait(self.linger_s)  # so that an open dashboard can show the end
         until_s = time.monotonic() + LAST_EVALUATION_S
-        # `expects_more` is true while a site may still be evaluating the final model.
-        while service.history.expects_more and time.monotonic() < until_s:
+        while service.history.final_losses.is_waiting and time.monotonic() < until_s:
             if service.wait(self.linger_s):
                 break
 

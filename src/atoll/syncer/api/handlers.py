@@ -232,13 +232,13 @@ class Handlers:
         """Record that `?site=` may evaluate the final model, so that the syncer waits before
         exiting.
         """
-        self._history.expect(_trusted_site(call))
+        self._history.final_losses.expect(_trusted_site(call))
         return Result(202)
 
     async def final_loss(self, call: Call) -> Result:
         """Record that `?site=` has finished, and its `?loss=` on the final model if it has one."""
         loss = _query_number(call, "loss") if "loss" in call.query else None
-        self._history.finish(_trusted_site(call), loss)
+        self._history.final_losses.report(_trusted_site(call), loss)
         return Result(202)
 
     async def done(self, call: Call) -> Result:
@@ -247,7 +247,7 @@ class Handlers:
         """
         name = _trusted_site(call)
         steps = _query_integer(call, "steps")
-        self._history.finish(name, held_out=None)
+        self._history.final_losses.report(name, held_out=None)
         finished = ev.Finished(name, steps)
         for effect in await self._control.answer(self._driver.open_run().tell, finished):
             if isinstance(effect, fx.Refuse):
@@ -259,7 +259,7 @@ class Handlers:
         finished.
         """
         name = _trusted_site(call)
-        self._history.finish(name, held_out=None)
+        self._history.final_losses.report(name, held_out=None)
         await self._control.answer(self._driver.open_run().tell, ev.GaveUp(name))
         return Result(202)
 
