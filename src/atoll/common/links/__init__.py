@@ -9,7 +9,8 @@ each way, and `choice.py` picks the one that the invite asks for.
     control messages    control_link.py             conversation.py
     message format      common/protocol/frames.py   common/protocol/letters.py
     the syncer's side   syncer/api/accept.py        syncer/api/mailbox.py
-    helpers             packets.py, forks.py, proxy.py, tcp.py
+    helpers             packets.py, forks.py,       pending_commands.py
+                        proxy.py, tcp.py
 
 Both use `endpoint.py` (the syncer's address and our credentials), `transfer_threads.py`, `Request`
 from `bulk_connection.py`, `rate_limit.py`, and the errors in this file.

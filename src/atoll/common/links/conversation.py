@@ -11,16 +11,8 @@ the process isn't waiting for anything, neither thread accesses the store.
 A `Conversation` has two uses, which share the same letters:
 
 * **Commands.** `ask` blocks until a reply has the answer. Until then, every letter repeats the
-  command, so a lost letter or a new syncer needs no special handling.
-* **The control link** imitates a learner's WebSocket. It is *up* from the first reply after
-  `connect`, until the store fails, or the syncer refuses a frame or stays silent.
-
-The link goes through three states, and returns to the first when it goes down (`_hang_up`):
-
-                  `_wants_link`   `_is_up`   entered by       `send`
-    down          False           False                       drops the frame
-    connecting    True            False      `connect`        drops the frame
-    up            True            True       the next reply   schedules a letter
+  command (`pending_commands.py`).
+* **The control link** carries the frames, and imitates a learner's WebSocket (`_Link`).
 """
 
 from __future__ import annotations
@@ -31,24 +23,18 @@ import secrets
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
-from contextlib import suppress
+from enum import Enum, auto
 from http import HTTPStatus
-from typing import NamedTuple
-
-from msgspec.structs import replace
 
 from atoll.common.links import GivenUpError, LinkBrokenError, LinkError
 from atoll.common.links.bulk_connection import Request, refusal_in
 from atoll.common.links.endpoint import Endpoint
+from atoll.common.links.pending_commands import PendingCommands
 from atoll.common.protocol import site
-from atoll.common.protocol.constants import is_order
 from atoll.common.protocol.letters import (
     ALIVE_S,
     LONGEST_BYTES,
     MAX_OPEN,
-    Answered,
-    Asked,
     Letter,
     Postbox,
     Reply,
@@ -77,11 +63,14 @@ ENVELOPE_BYTES = 1 << 16
 """The room that a letter needs in addition to a command's body."""
 
 
-class _PendingCommand(NamedTuple):
-    """A command that has no answer yet, and the future that `ask` is waiting for."""
+class _Link(Enum):
+    """The state of the control link. Frames are only sent while it is up."""
 
-    command: Asked
-    answer: Future[Answered]
+    DOWN = auto()
+    """At first, and after the store has failed, or the syncer has refused a frame or is silent."""
+    CONNECTING = auto()
+    """From `connect` until the next reply."""
+    UP = auto()
 
 
 class Conversation:
@@ -97,19 +86,13 @@ class Conversation:
         """Gives the file names of this process's letters and replies."""
         self._condition = threading.Condition()
         self._tell = tell
-        self._command_numbers = itertools.count(1)
-        self._unanswered: dict[int, _PendingCommand] = {}
-        """The unanswered commands, by number. Every letter repeats them."""
+        self._unanswered = PendingCommands()
         self._frame = ""
         """The newest frame, which every letter repeats. Empty if this link hasn't sent one yet."""
         self._last_reply = 0
         """The number of the last reply that was read."""
-        self._wants_link = False
-        """Whether `connect` has been called since the link was last down."""
-        self._is_up = False
-        """Whether a syncer has replied since `connect` was called."""
+        self._link = _Link.DOWN
         self._is_closing = False
-        """Whether `close` has been called."""
         self._write_at_s = math.inf
         """When the next letter is scheduled, by the monotonic clock. Infinite if none is."""
         self._silent_since_s = math.inf
@@ -142,22 +125,18 @@ class Conversation:
                 f"{LONGEST_BYTES}: use a run with a server",
                 retryable=False,
             )
-        answered: Future[Answered] = Future()
         with self._condition:
             if self._is_closing:
                 raise GivenUpError("this site has left")
             if self._crash is not None:
                 raise self._crash
-            asked = Asked(
-                next(self._command_numbers), request.method, request.path, bytes(request.body)
-            )
-            self._unanswered[asked.number] = _PendingCommand(asked, answered)
+            pending = self._unanswered.add(request)
             self._write_within(0.0)
         try:
-            answer = answered.result(limit_s)
+            answer = pending.answer.result(limit_s)
         except TimeoutError:
             with self._condition:
-                self._unanswered.pop(asked.number, None)
+                self._unanswered.give_up(pending)
             raise LinkBrokenError(f"{self.endpoint}: no answer for {limit_s:g} s") from None
         if answer.status >= 300:
             raise refusal_in(answer.status, answer.body)
@@ -166,14 +145,14 @@ class Conversation:
     def connect(self) -> None:
         """Start the control link by writing a letter. Frames are dropped until a syncer replies."""
         with self._condition:
-            if not self._wants_link:
-                self._wants_link = True
+            if self._link is _Link.DOWN:
+                self._link = _Link.CONNECTING
                 self._write_within(0.0)
 
     def send(self, frame: str) -> None:
         """Send a frame with the next letter. It replaces an earlier frame that is still waiting."""
         with self._condition:
-            if self._is_up:
+            if self._link is _Link.UP:
                 is_first_frame = not self._frame  # the learner can't join until it arrives
                 self._write_within(0.0 if is_first_frame else GAP_S)
                 self._frame = frame
@@ -201,7 +180,7 @@ class Conversation:
     @property
     def _expects_reply(self) -> bool:
         """Whether the process expects a reply: it has an unanswered command or a control link."""
-        return self._wants_link or bool(self._unanswered)
+        return self._link is not _Link.DOWN or bool(self._unanswered)
 
     def _crashed(self, error: Exception) -> None:
         with self._condition:
@@ -212,16 +191,14 @@ class Conversation:
     def _fail_all(self, error: Exception) -> None:
         """Fail all unanswered commands with this error, and take the control link down."""
         with self._condition:
-            failed, self._unanswered = self._unanswered, {}
             self._silent_since_s = math.inf
-            for pending in failed.values():
-                pending.answer.set_exception(error)
+            self._unanswered.fail_all(error)
             self._hang_up(str(error))
 
     def _hang_up(self, why: str) -> None:
         """Take the control link down, and report that to `tell`."""
-        if self._wants_link and not self._is_closing:
-            self._wants_link = self._is_up = False
+        if self._link is not _Link.DOWN and not self._is_closing:
+            self._link = _Link.DOWN
             self._frame = ""
             self._tell(ev.LinkDown(why))
 
@@ -264,9 +241,8 @@ class Conversation:
             if self._is_closing:
                 return Letter(heard=self._last_reply, frame=self._frame, is_last=True)
             self._write_at_s = math.inf
-            commands = tuple(pending.command for pending in self._unanswered.values())
-            # A letter has room for `MAX_OPEN` commands. The others wait until some are answered.
-            return Letter(heard=self._last_reply, frame=self._frame, asked=commands[:MAX_OPEN])
+            commands = self._unanswered.for_next_letter()
+            return Letter(heard=self._last_reply, frame=self._frame, asked=commands)
 
     def _due_s(self, last_letter_s: float) -> float:
         """When to write the next letter: as scheduled, or sooner if a reply is overdue."""
@@ -304,36 +280,19 @@ class Conversation:
             self._last_reply += 1
             if reply is None:
                 return
-            self._deliver_answers(reply.answered)
-            self._add_ticket_to_orders(reply.ticket)
-            self._silent_since_s = time.monotonic() if self._expects_reply else math.inf
-            if self._wants_link:
-                self._update_link(reply)
-
-    def _deliver_answers(self, answers: tuple[Answered, ...]) -> None:
-        """Wake the callers of `ask` whose commands were answered."""
-        if answers and len(self._unanswered) > MAX_OPEN:
-            self._write_within(0.0)  # some commands didn't fit into a letter, and now there is room
-        for answer in answers:
-            with suppress(KeyError):  # its caller has given up
-                self._unanswered.pop(answer.number).answer.set_result(answer)
-
-    def _add_ticket_to_orders(self, ticket: str) -> None:
-        """Send each new *order* (an operator's command, such as `stop`) again, with this ticket.
-
-        The syncer only executes an order that quotes the random ticket from one of its replies, so
-        that an old letter can't be replayed. An order never gets a second ticket: with the ticket
-        of the next syncer, it could run twice.
-        """
-        for number, (command, answer) in self._unanswered.items():
-            if is_order(command.path) and not command.ticket:
-                self._unanswered[number] = _PendingCommand(replace(command, ticket=ticket), answer)
+            if reply.answered and len(self._unanswered) > MAX_OPEN:
+                self._write_within(0.0)  # some commands didn't fit, and now there is room
+            self._unanswered.resolve(reply.answered)
+            if self._unanswered.add_ticket_to_orders(reply.ticket):
                 self._write_within(0.0)
+            self._silent_since_s = time.monotonic() if self._expects_reply else math.inf
+            if self._link is not _Link.DOWN:
+                self._update_link(reply)
 
     def _update_link(self, reply: Reply) -> None:
         """Report what a reply means for the control link to `tell`, as a WebSocket would."""
-        if not self._is_up:
-            self._is_up = True
+        if self._link is _Link.CONNECTING:
+            self._link = _Link.UP
             self._tell(ev.LinkUp())
         if reply.frame:
             self._tell(reply.frame)
