@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.common.links import LinkBrokenError
-from atoll.common.links.packets import Counted
+from atoll.common.links.packets import TcpCounters
 from atoll.common.protocol.invite import write_invite
 from atoll.common.protocol.limits import MAX_METRICS
 from atoll.core.messages import FragmentNews
@@ -455,11 +455,11 @@ def test_packets_that_waited_while_the_link_was_down_are_not_called_lost(
 ) -> None:
     syncer, _, learner = joined
     driver = learner._runtime._processes.driver
-    stuck = Counted(waiting=5, moved=0, again=5, sent=22)
-    monkeypatch.setattr("atoll.common.links.packets.counted", lambda _: stuck)
-    steps_until(learner, lambda: bool(driver._packets._known))
+    stuck = TcpCounters(unacked=5, moved_bytes=0, lost=5, sent=22)
+    monkeypatch.setattr("atoll.common.links.packets.read_counters", lambda _: stuck)
+    steps_until(learner, lambda: bool(driver._packets._progress))
     driver._poll_at_s = math.inf  # until the link is back
-    known = driver._packets._known
+    known = driver._packets._progress
     known |= {sock: each._replace(since_s=-math.inf) for sock, each in known.items()}
     syncer.cut_all()
     steps_until(learner, lambda: driver._lost_s < math.inf)

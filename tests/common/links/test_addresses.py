@@ -106,7 +106,7 @@ def test_transfers_follow_the_control_connection_to_the_next_address(
     ask(bulk)
     two[0].close()
     connect(2)
-    assert len(two[1].controls) == 1 and endpoint.where.index == 1
+    assert len(two[1].controls) == 1 and endpoint.destination.index == 1
     lost = next(each for each in heard if isinstance(each, ev.LinkDown))
     assert lost.why == f"{endpoint.addresses[0]}: the connection was lost"
     ask(bulk)
@@ -120,7 +120,7 @@ def test_transfer_at_a_frozen_syncer_moves_to_the_new_address(
     """A frozen process still accepts connections, because the kernel does that."""
     frozen = socket.create_server(("127.0.0.1", 0))
     addresses = (Address("127.0.0.1", frozen.getsockname()[1]), endpoint.addresses[1])
-    bulk.endpoint = replace(endpoint, addresses=addresses, where=Destination())
+    bulk.endpoint = replace(endpoint, addresses=addresses, destination=Destination())
     done = threading.Event()
 
     def task() -> None:
@@ -132,7 +132,7 @@ def test_transfer_at_a_frozen_syncer_moves_to_the_new_address(
     thread = threading.Thread(target=task, daemon=True)
     thread.start()
     reached, _ = frozen.accept()
-    bulk.endpoint.where.control_made(1)
+    bulk.endpoint.destination.control_made(1)
     bulk.reconnect()
     assert done.wait(LIMIT_S), "it hung at the frozen one"
     two[1].wait(lambda: len(two[1].asked) >= 1)

@@ -96,7 +96,7 @@ class BulkConnection:
         """
         opened = self._by_lane.get(request.lane)
         # Reuse the connection only if the syncer hasn't moved to another address since.
-        if opened is not None and opened.address_index == self.endpoint.where.index:
+        if opened is not None and opened.address_index == self.endpoint.destination.index:
             with suppress(LinkBrokenError):
                 return self._ask_once(request)
         self._close(request.lane)
@@ -138,7 +138,7 @@ class BulkConnection:
         except _BROKEN as error:
             self._close(request.lane)
             # Have the next attempt begin at another address, where a standby may have taken over.
-            self.endpoint.where.failed(opened.address_index, len(self.endpoint.addresses))
+            self.endpoint.destination.failed(opened.address_index, len(self.endpoint.addresses))
             raise LinkBrokenError(f"{self.endpoint}: {describe_failure(error)}") from error
         finally:
             self.is_fetching = False
@@ -178,7 +178,7 @@ class BulkConnection:
         process's connections, and says where the active syncer is believed to be.
         """
         addresses = self.endpoint.addresses
-        destination = self.endpoint.where
+        destination = self.endpoint.destination
         first = destination.index
         last_failure = ""
         num_wrong_servers = 0

@@ -114,7 +114,7 @@ class ControlLink:
         lost.
         """
         addresses = self.endpoint.addresses
-        destination = self.endpoint.where  # which of them is in use; shared with the transfers
+        destination = self.endpoint.destination  # the address in use; shared with the transfers
         pause_s = 0.0  # before the next cycle through the addresses
         num_failed = 0  # attempts since the last connection
         while True:
@@ -145,7 +145,7 @@ class ControlLink:
             # The syncer is here, but refuses our credentials. Another address wouldn't help.
             self._tell(refusal_in(403, bytes(error.response.body or b"")))
             return
-        self.endpoint.where.control_lost(index, len(addresses))
+        self.endpoint.destination.control_lost(index, len(addresses))
         # The syncer is *mute* if TCP connects, but the handshake or the first frame never arrives.
         ping_s = PING_S / len(addresses)
         got_no_frame = time.monotonic() > self._awaiting_first_frame_since_s + ping_s

@@ -79,7 +79,7 @@ class Endpoint(Invite):
     stall_s: float = STALL_S
     learner: str = ""
     """The learner's name. Empty for other clients, such as `atoll watch`."""
-    where: Destination = field(default_factory=Destination, compare=False)
+    destination: Destination = field(default_factory=Destination, compare=False)
 
     def path(self, below: str, lane: int | None = None) -> str:
         """The full URL path for `below`, which is relative to this run. Tiles need a `lane`."""

@@ -33,30 +33,30 @@ RECENT_PACKETS = 5000
 """After this many packets, the weight of earlier ones is halved."""
 
 
-class Counted(NamedTuple):
+class TcpCounters(NamedTuple):
     """The kernel's counters for one connection."""
 
-    waiting: int
+    unacked: int
     """Packets that were sent, but not acknowledged yet."""
-    moved: int
+    moved_bytes: int
     """Bytes that were acknowledged or received in order. Counting acknowledgements would mislead:
     the last packet of a transfer is small, so it gets through even if all others don't.
     """
-    again: int
+    lost: int
     """How many of the `sent` packets were retransmissions of a lost packet."""
     sent: int
 
 
-_UNUSED = Counted(waiting=0, moved=0, again=0, sent=0)
+_UNUSED = TcpCounters(unacked=0, moved_bytes=0, lost=0, sent=0)
 """The counters of a new connection."""
 
 
-class _Known(NamedTuple):
+class _Progress(NamedTuple):
     """What `Packets` remembers about one connection."""
 
-    last: Counted
+    last: TcpCounters
     """The counters at the last poll."""
-    added: Counted
+    totaled: TcpCounters
     """The counters up to which packets have been added to the totals, or left out of them."""
     since_s: float
     """When the connection last made progress or was idle."""
@@ -72,10 +72,10 @@ class Packets:
 
     cannot_fetch: bool = False
     """Whether a download got stuck. The learner's driver clears this when a download succeeds."""
-    _known: dict[socket.socket, _Known] = field(default_factory=dict)
-    _again: float = 0.0
-    """How many of the `_sent` packets were retransmissions."""
-    _sent: float = 0.0
+    _progress: dict[socket.socket, _Progress] = field(default_factory=dict)
+    _num_lost: float = 0.0
+    """How many of the `_num_sent` packets were retransmissions."""
+    _num_sent: float = 0.0
     """How many packets all connections have sent recently (see `RECENT_PACKETS`)."""
 
     def poll(self, connections: Mapping[socket.socket, bool], now_s: float) -> dict[str, bool]:
@@ -84,44 +84,42 @@ class Packets:
         A key is left out if we can't tell. `connections` maps each socket to whether it is
         downloading.
         """
-        before, self._known = self._known, {}  # this forgets closed connections
+        before, self._progress = self._progress, {}  # this forgets closed connections
         is_stuck = False
         for sock, is_fetching in connections.items():
-            found = counted(sock)
-            if found is None:
+            counters = read_counters(sock)
+            if counters is None:
                 continue
-            known = before.get(sock) or _Known(last=_UNUSED, added=_UNUSED, since_s=now_s)
-            is_busy = found.waiting > 0 or is_fetching
-            if not is_busy:
-                # The connection is idle, so everything that it has sent has arrived.
-                self._add_to_totals(known.added, found)
-                known = known._replace(added=found, since_s=now_s)
-            elif found.moved != known.last.moved:
-                # The transfer is moving, but it may have got stuck since the last poll. Then its
-                # newest retransmissions would look like a lossy link, so count up to that poll.
-                self._add_to_totals(known.added, known.last)
-                known = known._replace(added=known.last, since_s=now_s)
-            elif now_s - known.since_s >= STUCK_S:
-                # The transfer is stuck. Leave its retransmissions out of the totals for good.
-                known = known._replace(added=found)
+            progress = before.get(sock) or _Progress(last=_UNUSED, totaled=_UNUSED, since_s=now_s)
+            is_idle = counters.unacked == 0 and not is_fetching
+            is_moving = counters.moved_bytes != progress.last.moved_bytes
+            if is_idle:  # everything that it has sent has arrived
+                progress = self._add_to_totals(progress, up_to=counters, now_s=now_s)
+            elif is_moving:
+                # It may have got stuck since the last poll. Then its newest retransmissions would
+                # look like a lossy link, so count only up to that poll.
+                progress = self._add_to_totals(progress, up_to=progress.last, now_s=now_s)
+            elif now_s - progress.since_s >= STUCK_S:
+                progress = progress._replace(totaled=counters)  # never count its retransmissions
                 is_stuck = True
                 self.cannot_fetch |= is_fetching
-            self._known[sock] = known._replace(last=found)
+            self._progress[sock] = progress._replace(last=counters)
         if is_stuck:
             return {UNSENT: True}  # the driver clears this when transfers succeed again
-        if self._sent < MIN_PACKETS:
+        if self._num_sent < MIN_PACKETS:
             return {}
-        if self._sent > RECENT_PACKETS:
-            self._again, self._sent = self._again / 2, self._sent / 2
-        return {LOSSY: self._again > LOSSY_SHARE * self._sent}
+        if self._num_sent > RECENT_PACKETS:
+            self._num_lost, self._num_sent = self._num_lost / 2, self._num_sent / 2
+        return {LOSSY: self._num_lost > LOSSY_SHARE * self._num_sent}
 
-    def _add_to_totals(self, start: Counted, end: Counted) -> None:
-        """Add the packets that a connection has sent between two readings of its counters."""
-        self._again += end.again - start.again
-        self._sent += end.sent - start.sent
+    def _add_to_totals(self, progress: _Progress, up_to: TcpCounters, now_s: float) -> _Progress:
+        """Count a healthy connection's packets up to this reading, and return its new progress."""
+        self._num_lost += up_to.lost - progress.totaled.lost
+        self._num_sent += up_to.sent - progress.totaled.sent
+        return progress._replace(totaled=up_to, since_s=now_s)
 
 
-def counted(connection: socket.socket) -> Counted | None:
+def read_counters(connection: socket.socket) -> TcpCounters | None:
     """Read a connection's counters. None if it is closed, or the system doesn't provide them."""
     if sys.platform != "linux":
         return None
@@ -132,11 +130,11 @@ def counted(connection: socket.socket) -> Counted | None:
     if len(info) < _LEAST_INFO_BYTES:
         return None  # an old kernel
     info = info.ljust(_INFO_BYTES, b"\0")
-    (waiting,) = struct.unpack_from("=I", info, 24)  # tcpi_unacked
+    (unacked,) = struct.unpack_from("=I", info, 24)  # tcpi_unacked
     (resent,) = struct.unpack_from("=I", info, 100)  # tcpi_total_retrans
     acked, received = struct.unpack_from("=QQ", info, 120)  # tcpi_bytes_acked, _bytes_received
     (sent,) = struct.unpack_from("=I", info, 156)  # tcpi_data_segs_out
     (arrived_twice,) = struct.unpack_from("=I", info, 216)  # tcpi_dsack_dups
     # The kernel also resends a packet if a busy peer is slow to acknowledge it. That is no loss.
-    again = max(0, resent - arrived_twice)
-    return Counted(waiting=waiting, moved=acked + received, again=again, sent=sent)
+    lost = max(0, resent - arrived_twice)
+    return TcpCounters(unacked=unacked, moved_bytes=acked + received, lost=lost, sent=sent)

@@ -103,15 +103,15 @@ def server_context(certificate: Path, key: Path) -> ServerContext:
     return context
 
 
-def client_context(ca_pem: str, word: str = "") -> ssl.SSLContext:
+def client_context(ca_pem: str, alpn_protocol: str = "") -> ssl.SSLContext:
     """A TLS context for a client that trusts only this certificate.
 
-    `word` is offered as an ALPN protocol, which the server can read before the handshake.
-    Connections for tiles use it to name their lane (`constants.LANE`).
+    The server can read `alpn_protocol` before the handshake. Connections for tiles use it to name
+    their lane (`constants.LANE`).
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if word:
-        context.set_alpn_protocols(["http/1.1", word])
+    if alpn_protocol:
+        context.set_alpn_protocols(["http/1.1", alpn_protocol])
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ecdh_curve(CURVE)  # offering another curve first would cost a round trip
     context.verify_flags |= ssl.VERIFY_X509_STRICT

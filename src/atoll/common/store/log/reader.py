@@ -160,12 +160,12 @@ def _read_once(blobs: Blobs) -> Recovered:
     """Make one attempt to read the run. Raises `Trimmed` if the caller should try again."""
     snapshot, snapshot_error = _newest_snapshot(blobs)
     cursor = Cursor(blobs)
-    takeovers: tuple[int, ...] = ()
+    owners: tuple[int, ...] = ()
     if snapshot is not None:
         cursor = Cursor(blobs, snapshot.entry, snapshot.digest, snapshot.epoch)
-        takeovers = snapshot.owners
+        owners = snapshot.owners
     try:
-        entries, takeovers = _read_entries(cursor, takeovers)
+        entries, owners = _read_entries(cursor, owners)
     except Trimmed:
         if snapshot_error is not None:
             # The newer snapshot is the damaged one, and the log before it is already deleted.
@@ -180,24 +180,22 @@ def _read_once(blobs: Blobs) -> Recovered:
     if not entries and not own_names(blobs, LOG):  # retention never deletes the first entry
         lost = "Later merges and revocations are lost, and running sites must be restarted"
         notes.append(f"the log is missing; continuing from snapshot {cursor.number}. {lost}")
-    return Recovered(snapshot, entries, cursor, takeovers, tuple(notes))
+    return Recovered(snapshot, entries, cursor, owners, tuple(notes))
 
 
-def _read_entries(
-    cursor: Cursor, takeovers: tuple[int, ...]
-) -> tuple[list[Entry], tuple[int, ...]]:
+def _read_entries(cursor: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
     """Read all remaining entries, which moves the cursor to the end of the log.
 
-    Returns the entries, and `takeovers` plus the number of each entry that begins a new epoch.
+    Returns the entries, and `owners` plus the number of each entry that begins a new epoch.
     """
     entries: list[Entry] = []
     epoch = cursor.epoch
     for entry in cursor.read_to_end():
         entries.append(entry)
         if entry.epoch > epoch:
-            takeovers = (*takeovers, cursor.number)
+            owners = (*owners, cursor.number)
             epoch = entry.epoch
-    return entries, takeovers
+    return entries, owners
 
 
 def _newest_snapshot(blobs: Blobs) -> tuple[Snapshot | None, LogDamaged | None]:
