@@ -15,8 +15,9 @@ from websockets.sync.client import connect
 
 from atoll.common.links.endpoint import endpoint_of
 from atoll.common.links.over_network import NetworkTransport
+from atoll.common.links.tile_upload import TileUpload
 from atoll.common.links.transfer_threads import Connection
-from atoll.common.links.transport import TileUpload, in_lane_order
+from atoll.common.links.transport import in_lane_order
 from atoll.common.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
 from atoll.common.protocol.frames import decode
 from atoll.common.protocol.frames import encode as frame_of

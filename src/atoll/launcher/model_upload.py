@@ -24,8 +24,9 @@ import torch
 from atoll.common.links import LinkError
 from atoll.common.links.choice import transport_for
 from atoll.common.links.endpoint import endpoint_of
+from atoll.common.links.tile_upload import TileUpload
 from atoll.common.links.transfer_threads import Connection
-from atoll.common.links.transport import TileUpload, Transport
+from atoll.common.links.transport import Transport
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.interface import Body
 from atoll.launcher.earlier_model import open_tensors, read_note

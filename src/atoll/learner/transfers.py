@@ -27,8 +27,9 @@ from itertools import count
 from typing import NamedTuple
 
 from atoll.common.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
+from atoll.common.links.tile_upload import TileUpload
 from atoll.common.links.transfer_threads import Connection
-from atoll.common.links.transport import TileUpload, Transport
+from atoll.common.links.transport import Transport
 from atoll.common.store.log.chain import tile_digest, version_digest
 from atoll.common.store.log.download import Arrivals
 from atoll.core import effects as fx

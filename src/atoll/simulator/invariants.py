@@ -2,7 +2,7 @@
 
 Each `check_` function returns a description of every violation that it finds, or an empty list.
 `common/observe/tape/` has further checks, in `checks.py` and `learner_checks.py`, which also apply
-to recordings of real runs. `TrainedSamples` checks that a whole run skips no sample of its dataset.
+to recordings of real runs. `trained_samples.py` checks that a run skips no sample of its dataset.
 
 The syncer merges each fragment of the model in *rounds*. It *calls* the fragment, which asks the
 learners for their pseudo-gradients, collects those, and then orders a merge. A pseudo-gradient that
@@ -11,14 +11,10 @@ misses its round waits in the fragment's `fallback` for the next round.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import NamedTuple
-
 from atoll.core.learner.state import LEAVING, OVER, LearnerState
 from atoll.core.method.fragment import Fragment
 from atoll.core.states import BUSY, LIVE
 from atoll.core.syncer.state import SyncerState
-from atoll.core.workload.leases import LeaseBook
 
 
 class Violation(AssertionError):
@@ -139,46 +135,3 @@ def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
         if round is not None and round.awaits(member.name) and known.last_call < round.number:
             wrong.append(f"the call of fragment {fragment.number} is never told")
     return wrong
-
-
-class SampleUse(NamedTuple):
-    """One training step that used a sample."""
-
-    learner: str
-    incarnation: int
-    """Changes each time that the learner joins the run."""
-    tokens: int
-    """The learner's tokens since it joined, including this step's."""
-
-
-@dataclass(slots=True)
-class TrainedSamples:
-    """Records which samples of a leased dataset have been trained on, to find any that are skipped.
-
-    A *lease* gives a site blocks of samples. A sample is identified by its position in the order in
-    which the run reads the dataset.
-    """
-
-    items: dict[int, list[SampleUse]] = field(default_factory=dict)
-    """The steps that have used each sample, by the sample's position."""
-
-    def record(self, learner: str, incarnation: int, tokens: int, positions: list[int]) -> None:
-        """Record that a step has trained on the samples at these positions."""
-        for position in positions:
-            self.items.setdefault(position, []).append(SampleUse(learner, incarnation, tokens))
-
-    def lost_samples(self, book: LeaseBook) -> list[int]:
-        """The positions that were never trained on, although the syncer considers them done.
-
-        `book` is the syncer's account of the leases. A block is done if it was handed out, and is
-        neither still leased nor returned to be handed out again.
-        """
-        done = set(range(book.first_new_block)).difference(book.returned)
-        for leases in book.by_life.values():
-            for lease in leases:
-                done.difference_update(lease.blocks)
-        lost: list[int] = []
-        for block in sorted(done):
-            positions = book.positions_of(range(block, block + 1))
-            lost += [position for position in positions if position not in self.items]
-        return lost

@@ -22,7 +22,7 @@ from atoll.common.links.bulk_connection import BulkConnection
 from atoll.common.links.endpoint import endpoint_of
 from atoll.common.links.over_network import NetworkTransport
 from atoll.common.links.rate_limit import RateLimit
-from atoll.common.links.transport import TileUpload
+from atoll.common.links.tile_upload import TileUpload
 from atoll.common.store.log.chain import Chain
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.tensors import Layout, TensorSpec

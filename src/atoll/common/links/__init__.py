@@ -12,8 +12,8 @@ each way, and `choice.py` picks the one that the invite asks for.
     helpers             packets.py, forks.py,       pending_commands.py
                         proxy.py, tcp.py
 
-Both use `endpoint.py` (the syncer's address and our credentials), `transfer_threads.py`, `Request`
-from `bulk_connection.py`, `rate_limit.py`, and the errors in this file.
+Both use `endpoint.py` (the syncer's address and our credentials), `transfer_threads.py`,
+`tile_upload.py`, `rate_limit.py`, `Request` from `bulk_connection.py`, and the errors in this file.
 
 To add a third transport, you need:
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from typing import Any, ClassVar, Protocol, TypeVar
@@ -30,14 +30,14 @@ from atoll.common.links import BadCopyError, GivenUpError, LinkBrokenError
 from atoll.common.links.bulk_connection import Request
 from atoll.common.links.endpoint import Endpoint
 from atoll.common.links.rate_limit import RateLimit
+from atoll.common.links.tile_upload import TileUpload
 from atoll.common.links.transfer_threads import Connection, TransferThreads
-from atoll.common.protocol.constants import COMMIT, INITIAL, PSEUDO_GRADIENT, Commit, Committed
+from atoll.common.protocol.constants import COMMIT, Committed
 from atoll.common.store.interface import Body
 from atoll.common.store.log import TileDamaged
-from atoll.common.store.log.chain import Chain, tile_digest
+from atoll.common.store.log.chain import Chain
 from atoll.common.store.log.download import Arrivals, CopyDiffers, Download
 from atoll.common.store.log.values import TileReader
-from atoll.core.ids import PseudoGradient
 from atoll.tensors import Layout
 from atoll.tensors.published import Published, Update, Version
 from atoll.tensors.tile_files import TileFile
@@ -49,45 +49,6 @@ NEWEST = sys.maxsize
 NUM_CONNECTIONS = 6
 TRIES = 3
 """How many attempts are made back to back. After that, the learner's core decides when to retry."""
-
-
-@dataclass(frozen=True)
-class TileUpload:
-    """The data of one upload: a pseudo-gradient, or a fragment's initial weights (version 0)."""
-
-    layout: Layout
-    fragment: int
-    pseudo_gradient: PseudoGradient | None
-    """Describes the pseudo-gradient; None for initial weights."""
-    file: Callable[[int], Body]
-    """Returns the bytes of the tile with the given number. It may encode the tile on demand."""
-    digests: dict[int, str] = field(default_factory=dict)
-    """The digests of the tiles that have been encoded so far, by tile number."""
-
-    @property
-    def place(self) -> str:
-        """The upload's path, relative to the run."""
-        if self.pseudo_gradient is None:
-            return INITIAL.format(fragment=self.fragment)
-        return PSEUDO_GRADIENT.format(id=self.pseudo_gradient.id, fragment=self.fragment)
-
-    def body(self, tile: int) -> Body:
-        """The bytes of a tile. Also records their digest for the commit."""
-        body = self.file(tile)
-        if tile not in self.digests:
-            self.digests[tile] = tile_digest(body)
-        return body
-
-    def commit(self) -> bytes:
-        """The body of the commit request. Computes any digests that are still missing."""
-        tiles = range(len(self.layout.tiles[self.fragment]))
-        for tile in tiles:
-            if tile not in self.digests:
-                self.body(tile)
-        pseudo_gradient = msgspec.Raw(msgspec.json.encode(self.pseudo_gradient))
-        return msgspec.json.encode(
-            Commit(tuple(self.digests[tile] for tile in tiles), pseudo_gradient)
-        )
 
 
 class Control(Protocol):
