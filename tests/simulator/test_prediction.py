@@ -136,23 +136,24 @@ def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
         for each in (72, 45)
     )
     assert (large.state_on_disk_bytes, small.state_on_disk_bytes) == pytest.approx((0, 9e9), abs=1)
-    others_bytes = large.waiting_bytes + 9 * costs.PROCESS_BYTES + costs.LIFTED_BYTES * 0.5e9
+    others_bytes = large.upload_memory_bytes + 9 * costs.PROCESS_BYTES + costs.LIFTED_BYTES * 0.5e9
     assert large.memory_bytes - others_bytes == pytest.approx(24e9)
     assert small.disk_bytes - large.disk_bytes == pytest.approx(9e9)
     assert small.disk_bytes_s - large.disk_bytes_s == pytest.approx(2 * 9e9 / 72)
 
 
 @pytest.mark.parametrize(
-    ("step_s", "snapshot_rounds", "copy_rounds"), [(0.5, 25, 25), (3.0, 12.5, 25), (30.0, 1.25, 15)]
+    ("step_s", "rounds_per_full_copy", "copy_rounds"),
+    [(0.5, 25, 25), (3.0, 12.5, 25), (30.0, 1.25, 15)],
 )
 def test_planned_disk_includes_all_snapshots(
-    step_s: float, snapshot_rounds: float, copy_rounds: float
+    step_s: float, rounds_per_full_copy: float, copy_rounds: float
 ) -> None:
     predicted = Prediction(Setup(1000, (PredictedSite("a", step_s),)), 8, 16, 16, "int4", "int4")
     increment = encoded_bytes("int4", 1000)
     written = (increment + 4000 / copy_rounds) / (16 * step_s)
     assert predicted.disk_bytes_s == pytest.approx(2 * written)
-    num_increments = KEPT_INCREMENTS + copy_rounds + snapshot_rounds
+    num_increments = KEPT_INCREMENTS + copy_rounds + rounds_per_full_copy
     assert predicted.disk_bytes - KEPT_BYTES == pytest.approx(3 * 4000 + num_increments * increment)
     assert predicted.rollback_bytes == 10 * round(4000 + copy_rounds / 2 * increment)
 
@@ -205,7 +206,7 @@ def test_plan_agrees_with_the_benchmark_of_snapshots() -> None:
     measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())
     cost = measured["snapshots"]["share"] * measured["syncer"]["105m"]["cost"]
     predicted = Prediction(Setup(10**9, (PredictedSite("a", 0.2),)), 8, 24, 24, "int4", "int4")
-    assert predicted.snapshot_rounds == 25
+    assert predicted.rounds_per_full_copy == 25
     assert predicted.cpu_s["snapshots"] == pytest.approx(cost, rel=0.25)
 
 

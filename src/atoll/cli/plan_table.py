@@ -99,7 +99,7 @@ def _explain_bottleneck(predicted: Prediction) -> str:
     """What keeps the rounds from being shorter, worded to follow "because"."""
     interval = predicted.interval
     is_limited_by_link = interval.link is not None
-    if is_limited_by_link and predicted.is_syncers_link_full:
+    if is_limited_by_link and predicted.is_syncer_link_bottleneck:
         return "of the syncer's link"
     # If all sites are equally slow, a real run can't tell whether their links or the syncer's link
     # are the cause. Here we know all speeds, so we leave out that guess (`alike_mbit_s`).
@@ -190,10 +190,10 @@ def _syncer_rows(predicted: Prediction) -> list[Row]:
     model = "a pretrained model"
     if not setup.pretrained:
         model = "a new model; for fine-tuning, set `pretrained`"
-    uploads = f"{_format_bytes(predicted.waiting_bytes)} of it for uploads"
+    uploads = f"{_format_bytes(predicted.upload_memory_bytes)} of it for uploads"
     if predicted.state_on_disk_bytes:
         uploads += f"; {_format_bytes(predicted.state_on_disk_bytes)} of state go to its disk"
-    merging = f"a merge takes {predicted.merge_s:.2g} s on its {setup.syncer.cores} cores"
+    merging = f"a merge takes {predicted.fragment_merge_s:.2g} s on its {setup.syncer.cores} cores"
     if predicted.num_mergers > 1:
         merging += f", in {predicted.num_mergers} processes"
     rollbacks = f"and {_format_bytes(predicted.rollback_bytes)} for rollbacks"

@@ -99,7 +99,7 @@ def job_of(setup: Setup) -> TrainingJob:
         tokens=0 if setup.steps else min(setup.all_tokens, LARGEST_BUDGET),
         is_new=not setup.pretrained,
         dtype=setup.dtype,
-        merging_s=run.merging_s,
+        merging_s=run.min_round_s,
         storing_s=run.storing_s,
         syncer_link=Link(
             up_bytes_s=up_mbit_s * MEGABIT_BYTES, down_bytes_s=syncer.down_mbit_s * MEGABIT_BYTES

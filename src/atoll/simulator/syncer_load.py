@@ -50,11 +50,7 @@ class SyncerLoad(RoundTraffic):
 
     From `RoundTraffic` come `P` (the fragments), `H` (the steps per round, `first_H` at the start),
     `round_s`, the codecs `uplink` and `downlink`, and one site's `up_bytes_s` and `down_bytes_s`.
-    `setup.params` is the number of parameters. The three times of merging are:
-
-        cpu_s["merge"]   CPU time for the merges of a round, summed over the cores
-        merge_s          elapsed time for the merge of one fragment
-        merging_s        elapsed time for all of the syncer's work in a round, including transfers
+    `setup.params` is the number of parameters.
     """
 
     tau: int = 2
@@ -93,8 +89,8 @@ class SyncerLoad(RoundTraffic):
         return stored_bytes_s, num_sites * self.up_bytes_s + stored_bytes_s
 
     @property
-    def is_syncers_link_full(self) -> bool:
-        """Whether the syncer's link is the bottleneck: its utilization is above every site's."""
+    def is_syncer_link_bottleneck(self) -> bool:
+        """Whether the syncer's link has a higher utilization than every site's link."""
         sent, received = self.syncer_bytes_s
         syncer = self.setup.syncer
         # Given bytes per second, `link_s` returns the share of the link that they use.
@@ -108,7 +104,7 @@ class SyncerLoad(RoundTraffic):
         and sends the sum. With a bucket, the learner has to download all of them.
         """
         params = self.setup.params
-        num_increments = self.snapshot_rounds / 2  # on average, it joins halfway between two copies
+        num_increments = self.rounds_per_full_copy / 2  # on average, it joins halfway to the next
         num_bytes = float(FULL_BYTES * params)
         serving_s = 0.0
         if self.setup.bucket is None:
@@ -151,7 +147,7 @@ class SyncerLoad(RoundTraffic):
             "receive": costs.RECEIVE_S * received_bytes,
             "merge": costs.merge_s(params, num_sites, self.rule),
             "serve": costs.SERVE_S * served_bytes,
-            "snapshots": (costs.REPLAY_S + copy_s / self.snapshot_rounds) * params,
+            "snapshots": (costs.REPLAY_S + copy_s / self.rounds_per_full_copy) * params,
         }
 
     def join_cpu_s(self, num_increments: float) -> float:
@@ -167,20 +163,20 @@ class SyncerLoad(RoundTraffic):
         return max(1.0, min(MAX_UTILIZATION * self.setup.syncer.cores, self.fragment_tiles))
 
     @property
-    def merge_s(self) -> float:
+    def fragment_merge_s(self) -> float:
         """How long it takes to merge a fragment."""
         disk_s = self._merge_disk_bytes / (1e6 * self.setup.syncer.disk_mb_s)
         return max(disk_s, self.cpu_s["merge"] / self._merging_cores) / self.P
 
     @property
-    def merging_s(self) -> float:
+    def min_round_s(self) -> float:
         """The minimum time that the syncer's machine needs for a round, given its CPUs and disk."""
         cpu_s = self.cpu_s
         all_work_s = sum(cpu_s.values()) / self.setup.syncer.cores
         # A merger uses at most one core for transfers.
         transfer_s = (cpu_s["receive"] + cpu_s["serve"]) / max(1, self.num_mergers)
         disk_s = self.disk_bytes_s * self.round_s / (1e6 * self.setup.syncer.disk_mb_s)
-        return max(self.P * self.merge_s, all_work_s, transfer_s, disk_s)
+        return max(self.P * self.fragment_merge_s, all_work_s, transfer_s, disk_s)
 
     @property
     def cores(self) -> int:
@@ -192,7 +188,7 @@ class SyncerLoad(RoundTraffic):
     # ------------------------------------------------------------ memory
 
     @property
-    def waiting_bytes(self) -> int:
+    def upload_memory_bytes(self) -> int:
         """The syncer's memory for pseudo-gradients, if all learners send at once."""
         # A fragment is requested every H / P steps, and is under way for tau steps. With H = 24,
         # P = 24 and tau = 2, each site can so have 1 + 2 pseudo-gradients at the syncer.
@@ -212,7 +208,9 @@ class SyncerLoad(RoundTraffic):
         """The syncer's total memory: processes, merge state, uploads, and one merge's workspace."""
         state = STATE_BYTES * self.setup.params - self.state_on_disk_bytes
         merge = costs.LIFTED_BYTES * self.fragment_params if self.rule == "lifted" else 0
-        return (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.waiting_bytes + merge
+        return (
+            (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.upload_memory_bytes + merge
+        )
 
     @property
     def trouble(self) -> str:
@@ -221,9 +219,9 @@ class SyncerLoad(RoundTraffic):
         Only the syncer's memory is checked, because longer rounds relieve every other bottleneck.
         """
         memory_gb = self.setup.syncer.memory_gb  # uploads may use `UPLOAD_SHARE` of it
-        if self.waiting_bytes / 1e9 <= UPLOAD_SHARE * memory_gb:
+        if self.upload_memory_bytes / 1e9 <= UPLOAD_SHARE * memory_gb:
             return ""
-        needed_gb = math.ceil(self.waiting_bytes / 1e9 / UPLOAD_SHARE)
+        needed_gb = math.ceil(self.upload_memory_bytes / 1e9 / UPLOAD_SHARE)
         return (
             f"the syncer has {memory_gb:g} GB of memory, but needs {needed_gb} GB for the uploads"
         )
@@ -231,10 +229,10 @@ class SyncerLoad(RoundTraffic):
     # ------------------------------------------------------------ storage
 
     @property
-    def _rounds_between_snapshots(self) -> float:
+    def _rounds_per_snapshot(self) -> float:
         """A snapshot is due after a time or a number of merges, whichever comes first.
 
-        Not every snapshot writes a full copy: `snapshot_rounds` is the interval of those that do.
+        Not every snapshot writes a full copy: see `rounds_per_full_copy`.
         """
         service = ServiceSettings()
         num_rounds = min(
@@ -246,7 +244,7 @@ class SyncerLoad(RoundTraffic):
         return max(1.0, num_rounds)
 
     @property
-    def snapshot_rounds(self) -> float:
+    def rounds_per_full_copy(self) -> float:
         """The rounds between two full copies of the model.
 
         A snapshot only writes a new copy once the increments since the last copy are `FOLD_AT`
@@ -256,14 +254,14 @@ class SyncerLoad(RoundTraffic):
         params = self.setup.params
         threshold_bytes = (1 if self.setup.bucket else FOLD_AT) * FULL_BYTES * params
         rounds_to_threshold = threshold_bytes / self._increment_bytes
-        rounds_per_snapshot = self._rounds_between_snapshots
+        rounds_per_snapshot = self._rounds_per_snapshot
         return rounds_per_snapshot * math.ceil(rounds_to_threshold / rounds_per_snapshot)
 
     @property
     def _stored_bytes_per_round(self) -> float:
         """Bytes that a round adds to the store: its increments, and its share of a full copy."""
         params = self.setup.params
-        return self._increment_bytes + FULL_BYTES * params / self.snapshot_rounds
+        return self._increment_bytes + FULL_BYTES * params / self.rounds_per_full_copy
 
     @property
     def _merge_disk_bytes(self) -> float:
@@ -285,7 +283,7 @@ class SyncerLoad(RoundTraffic):
         params = self.setup.params
         # Increments are kept from `KEPT_INCREMENTS` rounds before the second newest snapshot's
         # full copy.
-        num_rounds = KEPT_INCREMENTS + self.snapshot_rounds + self._rounds_between_snapshots
+        num_rounds = KEPT_INCREMENTS + self.rounds_per_full_copy + self._rounds_per_snapshot
         increments = num_rounds * self._increment_bytes
         copies = FULL_COPIES * FULL_BYTES * params
         event_recordings = KEPT_BYTES
@@ -299,5 +297,5 @@ class SyncerLoad(RoundTraffic):
         on average half of the increments until the next full copy.
         """
         params = self.setup.params
-        increments = self.snapshot_rounds / 2 * self._increment_bytes
+        increments = self.rounds_per_full_copy / 2 * self._increment_bytes
         return ServiceSettings().keep_snapshots * round(FULL_BYTES * params + increments)
