@@ -1,6 +1,6 @@
 """`atoll plan`: predict the speed, the traffic and the cost of a run at several sites.
 
-The user describes the sites with options, or in a TOML file. `simulator/prediction.py` makes the
+The user describes the sites with options, or in a TOML file. `simulator/predict.py` makes the
 `Prediction`, which is printed as JSON or as a table (`plan_table.py`). Nothing is started.
 """
 

@@ -106,8 +106,7 @@ class Lane:
         return ends_s
 
     def carry(self, now_s: float, num_bytes: int, link: Link) -> tuple[float, float]:
-        """Send a body over `link`. Returns the seconds until it arrives, and the measured
-        bandwidth.
+        """Send a body over `link`. Returns the seconds until it arrives, and the measured speed.
 
         The measurement includes the fixed overhead `link.bulk_s`, as a real learner's would.
         """

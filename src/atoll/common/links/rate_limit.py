@@ -23,7 +23,7 @@ class RateLimit:
         self._lock = threading.Lock()
 
     def slice_bytes(self, max_bytes: int) -> int:
-        """How many bytes to send at once: at max_bytes `max_bytes`, and fewer with a low limit."""
+        """How many bytes to send at once: `max_bytes`, or fewer with a low limit."""
         if self.bytes_per_s <= 0:
             return max_bytes
         return max(4096, min(max_bytes, int(self.bytes_per_s * BURST_S)))

@@ -82,7 +82,7 @@ class Transport(ABC):
     share the work with any free threads of their direction's pool, `up` or `down`. The pools are
     separate because otherwise a large download would leave the uplink idle.
 
-    These methods read, from the lowest level to the highest:
+    The methods for downloading build on each other:
 
         get        one file
         reader     the files of one tile

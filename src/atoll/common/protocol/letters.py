@@ -1,5 +1,4 @@
-"""The file format with which learners and the syncer talk if they share only a store, such as a
-bucket.
+"""The files through which learners and the syncer talk if they share only a bucket or a folder.
 
 A client process writes *letters*, and the syncer writes *replies* (`common/links/conversation.py`
 and `syncer/api/mailbox.py`):

@@ -1,8 +1,8 @@
 """How `atoll run` and the training processes that it starts communicate.
 
-`atoll run -- COMMAND` supervises one site's training command, and restarts it after a crash. `atoll
-up` does the same at every site. A launcher such as torchrun may stand between the supervisor and
-the training process, and loses both exit codes and signals. So they use three channels:
+`atoll run -- COMMAND` supervises one site's training command, and restarts it after a crash.
+`atoll up` does the same at every site. A launcher such as torchrun may stand between the supervisor
+and the training process, and loses both exit codes and signals. So they use three channels:
 
 1. **Environment variables** configure the process. They are listed below.
 2. **The events file** carries reports to the supervisor. Each process appends a line for every

@@ -189,8 +189,7 @@ class Chain(msgspec.Struct, frozen=True):
         return Chain(replace(self.full, varied=()), increments)  # a download doesn't use `varied`
 
     def folded(self, full: Stored) -> Chain:
-        """This chain with `full` as its full copy, and without the increments that are now
-        obsolete.
+        """This chain with `full` as its full copy, and without the obsolete increments.
 
         `full` must be a newer copy of a version in the chain. Otherwise the chain is unchanged.
         """

@@ -95,8 +95,7 @@ class Folded(msgspec.Struct, frozen=True, tag="folded"):
 class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
     """The run's settings for merging. If the log has several of these facts, the newest applies.
 
-    The settings depend on the initial weights, so they are saved with the last fragment's version
-    0.
+    They depend on the initial weights, so they are saved with version 0 of the last fragment.
     """
 
     merging: Merging

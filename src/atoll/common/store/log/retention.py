@@ -74,10 +74,9 @@ class Retention:
         return tuple(snapshot for snapshot in snapshots if self.reason(snapshot, snapshots))
 
     def milestone(self, spent_before: int, spent: int) -> str:
-        """The milestone, such as "25%", that the run has reached between two amounts of spent
-        budget.
+        """The milestone, such as "25%", that the run has passed from `spent_before` to `spent`.
 
-        Empty if it has reached none. The first snapshot after a milestone is permanent.
+        Empty if it has passed none. The first snapshot after a milestone is permanent.
         """
         if not self.budget:  # the run's length isn't known yet
             return ""
