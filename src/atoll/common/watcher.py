@@ -20,10 +20,7 @@ import msgspec
 from atoll.common.observe.dashboard.history import SAVE_EVERY_S
 from atoll.common.observe.dashboard.past import Past, load_history
 from atoll.common.observe.status import Status, is_at_rest, load_status
-from atoll.common.protocol.constants import (
-    HISTORY,
-    STATUS,
-)
+from atoll.common.protocol.constants import HISTORY, STATUS
 from atoll.common.protocol.invite import Invite
 from atoll.common.store import StoreError
 from atoll.common.store.interface import Blobs

@@ -208,9 +208,8 @@ class SyncerLoad(RoundTraffic):
         """The syncer's total memory: processes, merge state, uploads, and one merge's workspace."""
         state = STATE_BYTES * self.setup.params - self.state_on_disk_bytes
         merge = costs.LIFTED_BYTES * self.fragment_params if self.rule == "lifted" else 0
-        return (
-            (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.upload_memory_bytes + merge
-        )
+        processes = (1 + self.num_mergers) * costs.PROCESS_BYTES
+        return processes + state + self.upload_memory_bytes + merge
 
     @property
     def trouble(self) -> str:

@@ -8,6 +8,8 @@ snapshots are converted in three steps:
 2. `method_0_6.py` renames the other fields. The result decodes as today's `SyncerState`.
 3. `additions_0_6.py` computes what Atoll 0.6 didn't store.
 
+The first step moves these fields (simplified):
+
     Atoll 0.6                             now
     roster.members[name].said.figures     roster.members[name].report.metrics
     roster.members                        also workload.lives
