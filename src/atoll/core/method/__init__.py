@@ -26,7 +26,9 @@ through one round, and is the best place to start.
       interval_texts.py explains the sync interval to people
     Learners
       join_requests.py  whether a process may join
-      members.py        arriving, leaving and being stopped
+      members.py        joining, losing the connection and coming back
+      departures.py     leaving, and being removed
+      stopping.py       stops sites that must not keep training
       roster.py         which learners are live, busy or away
       guests.py         limits for untrusted learners
       stalls.py         detects sites that hang

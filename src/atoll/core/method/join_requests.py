@@ -27,12 +27,15 @@ from atoll.core import messages as msg
 from atoll.core.arithmetic import total
 from atoll.core.bounded import remember
 from atoll.core.ids import LONGEST_NAME, is_name
+from atoll.core.method.departures import Departures
 from atoll.core.method.interface import Rejection
 from atoll.core.method.members import Members
+from atoll.core.method.news import send_refusal
 from atoll.core.method.phases import Phases
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
 from atoll.core.method.state import RefusedProcess
+from atoll.core.method.stopping import SiteStopper
 from atoll.core.reasons import (
     LIFE_OVER,
     NO_LENGTH_YET,
@@ -53,7 +56,14 @@ After that it counts as dead, even if its connection looks alive.
 class JoinRequests:
     """Answers the reports of processes that aren't members. `Reports` passes them here."""
 
-    def __init__(self, rounds: Rounds, phases: Phases, members: Members):
+    def __init__(
+        self,
+        rounds: Rounds,
+        phases: Phases,
+        members: Members,
+        departures: Departures,
+        stopper: SiteStopper,
+    ):
         self.settings = rounds.settings
         self.run = rounds.run
         self.state = rounds.state
@@ -61,6 +71,8 @@ class JoinRequests:
         self._workload = rounds.workload
         self._phases = phases
         self._members = members
+        self._departures = departures
+        self._stopper = stopper
 
     def handle(self, report: msg.LearnerReport) -> None:
         """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
@@ -73,10 +85,10 @@ class JoinRequests:
             # training, only its last work was awaited, so stop waiting. Otherwise its life ends
             # when the new one begins.
             if self.state.phase == FINISHING:
-                self._members.end_absent_life(old, "a new process has started there")
+                self._departures.end_absent_life(old, "a new process has started there")
                 return  # no answer yet: the new process asks again after a beat
             if old.has_stopped:
-                self._members.end_absent_life(old, "a new process has started there")
+                self._departures.end_absent_life(old, "a new process has started there")
         if reason is None:
             self._handle_acceptable(report)
         else:
@@ -122,8 +134,8 @@ class JoinRequests:
         state, name = self.state, report.learner
         match self._workload.admit(report):
             case Rejection(reason=reason, stops_all=True):
-                self._members.tell_refused(name, report.process, report.incarnation, reason)
-                self._members.stop_all_sites(reason)
+                self._tell_refused(report, reason, final=True)
+                self._stopper.stop_all_sites(reason)
             case Rejection(reason=reason):
                 self._reject(report, reason)
             case dict() as job_fields:
@@ -165,7 +177,7 @@ class JoinRequests:
         if state.was_replaced(name, report.process) or (has_old_life and not is_member):
             return Reason(REPLACED, f"a newer process has joined as {name}")
         if state.phase == SUSPENDED:
-            return self._members.suspension_reason()
+            return self._stopper.suspension_reason()
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
@@ -192,19 +204,20 @@ class JoinRequests:
         if is_alive:
             claimant.refused_s = state.now_s  # so that the run's status warns about the dispute
         reason = Reason(DISPUTED, sentence(DISPUTED, [member.name]))
-        self._members.tell_refused(
-            member.name, report.process, report.incarnation, reason, final=is_alive
-        )
+        self._tell_refused(report, reason, final=is_alive)
         self.out.note(reason.code, reason.sentence)
         return True
 
     def _reject(self, report: msg.LearnerReport, reason: Reason) -> None:
         """Refuse a request to join, and tell the process whether it is worth asking again."""
         final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET)
-        self._members.tell_refused(
-            report.learner, report.process, report.incarnation, reason, final
-        )
+        self._tell_refused(report, reason, final)
         self.out.refuse(report.learner, reason.code, reason.sentence)
+
+    def _tell_refused(self, report: msg.LearnerReport, reason: Reason, final: bool) -> None:
+        send_refusal(
+            self.state, self.out, report.learner, report.process, report.incarnation, reason, final
+        )
 
     def refuse_if_from_newer_copy(self, report: msg.LearnerReport) -> bool:
         """Refuse a process that has seen more of the run than this syncer. Returns whether it has.
@@ -231,7 +244,7 @@ class JoinRequests:
             RefusedProcess(report.process, asked_s=state.now_s, refused_s=state.now_s),
         )
         reason = Reason(OLD_COPY, sentence(OLD_COPY, [name]))
-        self._members.tell_refused(name, report.process, report.incarnation, reason, final=False)
+        self._tell_refused(report, reason, final=False)
         if not was_refused_before and name not in state.guests:  # a guest may be lying
             self.out.note(reason.code, reason.sentence)
         return True

@@ -30,6 +30,7 @@ pseudo-gradient, which can still be merged in the next round.
 
 from __future__ import annotations
 
+from atoll.core import effects as fx
 from atoll.core import messages as msg
 from atoll.core.method import ending, guests
 from atoll.core.method.admission import refusal
@@ -83,11 +84,17 @@ def news_for(
     )
 
 
-def refusal_for(
-    state: MethodState, name: str, process: str, incarnation: int, reason: Reason, final: bool
-) -> msg.News:
-    """The message that tells a process why it can't take part. If `final`, it should give up."""
-    return msg.News(
+def send_refusal(
+    state: MethodState,
+    out: fx.Outbox,
+    name: str,
+    process: str,
+    incarnation: int,
+    reason: Reason,
+    final: bool = True,
+) -> None:
+    """Tell a process why it can't take part. If the refusal is `final`, it should stop asking."""
+    news = msg.News(
         epoch=state.epoch,
         number=state.next_news_number,
         learner=name,
@@ -99,6 +106,7 @@ def refusal_for(
         problem=reason.encoded_problem,
         final=final,
     )
+    out.add(fx.Send(news, reason))
 
 
 def _fragment_news(

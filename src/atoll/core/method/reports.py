@@ -14,10 +14,12 @@ from atoll.core import messages as msg
 from atoll.core.bounded import BEYOND_COUNT
 from atoll.core.events import NEVER
 from atoll.core.method import intervals, stalls
+from atoll.core.method.departures import Departures
 from atoll.core.method.join_requests import JoinRequests
 from atoll.core.method.members import Members
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
+from atoll.core.method.stopping import SiteStopper
 from atoll.core.method.weights import BEYOND_TIME_S, MAX_PSEUDO_GRADIENTS, MIN_STEP_S
 from atoll.core.states import LIVE
 
@@ -28,7 +30,14 @@ MOST_STEPS_AHEAD = 2
 class Reports:
     """Passes each part of a report to the rounds, the members or the workload."""
 
-    def __init__(self, rounds: Rounds, members: Members, join_requests: JoinRequests):
+    def __init__(
+        self,
+        rounds: Rounds,
+        members: Members,
+        departures: Departures,
+        stopper: SiteStopper,
+        join_requests: JoinRequests,
+    ):
         self.settings = rounds.settings
         self.run = rounds.run
         self.state = rounds.state
@@ -36,6 +45,8 @@ class Reports:
         self._workload = rounds.workload
         self._rounds = rounds
         self._members = members
+        self._departures = departures
+        self._stopper = stopper
         self._join_requests = join_requests
 
     def handle(self, report: msg.LearnerReport) -> None:
@@ -142,12 +153,12 @@ class Reports:
         state, is_leaving = self.state, bool(member.report.leaving)
         self._workload.hand_out_data(member, self._out)
         self._rounds.intake.check_announced(member)
-        self._members.check_batches(member)
+        self._stopper.check_batches(member)
         if state.joined_as_trusted(member.name) and not is_leaving:
             stalls.note_report(state, self.settings, self._workload, member, has_stepped)
-            self._members.check_stall(member)
+            self._stopper.check_stall(member)
         if is_leaving and state.roster.present(member.name):
-            self._members.leave(member)
+            self._departures.leave(member)
 
     def _why_malformed(self, report: msg.LearnerReport) -> str:
         """Describe the first impossible value in a report; empty if the report is valid."""

@@ -7,7 +7,7 @@
     any  -> left   it left on purpose. Its remaining work may still be merged
 
 Rounds only call and wait for live learners. Busy and away learners remain members, and keep their
-unmerged work. `members.py` decides who joins and who is removed.
+unmerged work. `members.py` adds learners, and `departures.py` removes them.
 
 With hundreds of learners, timeouts have to be cheap. So a message only updates a timestamp. Each
 learner has one current entry in a heap. When that entry comes due, the learner's real deadline is

@@ -1,6 +1,6 @@
 """Detects *stalled* sites, which occupy their machines without contributing to the model.
 
-`Members.check_stall` stops such a site. If all sites have stalled, it suspends the run instead.
+`stopping.py` stops such a site. If all sites have stalled, it suspends the run instead.
 Each trusted site has three timers (`Clocks`). With the default settings, and steps of one second:
 
     timer         measures                      limit        catches

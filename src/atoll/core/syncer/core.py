@@ -46,6 +46,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.events import NEVER
+from atoll.core.method.departures import Departures
 from atoll.core.method.interface import Workload
 from atoll.core.method.join_requests import JoinRequests
 from atoll.core.method.journal import Journal
@@ -55,6 +56,7 @@ from atoll.core.method.news import news_for
 from atoll.core.method.phases import Phases
 from atoll.core.method.reports import Reports
 from atoll.core.method.rounds import Rounds
+from atoll.core.method.stopping import SiteStopper
 from atoll.core.reasons import SUSPENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, Stop
@@ -91,9 +93,15 @@ class SyncerCore:
         self._rounds = Rounds(settings, run, self.state, self._workload, self._journal)
         self._merge_results = MergeResults(self._rounds)
         self._phases = Phases(self._rounds)
-        self._members = Members(self._rounds, self._phases)
-        join_requests = JoinRequests(self._rounds, self._phases, self._members)
-        self._reports = Reports(self._rounds, self._members, join_requests)
+        self._departures = Departures(self._rounds, self._phases)
+        self._stopper = SiteStopper(self._rounds, self._phases, self._departures)
+        self._members = Members(self._rounds, self._phases, self._departures, self._stopper)
+        join_requests = JoinRequests(
+            self._rounds, self._phases, self._members, self._departures, self._stopper
+        )
+        self._reports = Reports(
+            self._rounds, self._members, self._departures, self._stopper, join_requests
+        )
 
     # ------------------------------------------------------------ the driver's side
 
@@ -175,13 +183,13 @@ class SyncerCore:
             case ev.Restarted():
                 self._restarted(event)
             case ev.RetireAsked():
-                self._members.retire(event)
+                self._departures.retire(event)
             case ev.Finished():
-                self._members.finished(event)
+                self._departures.finished(event)
             case ev.SitesListed():
                 self._members.listed(event)
             case ev.GaveUp():
-                self._members.gave_up(event)
+                self._departures.gave_up(event)
             case ev.StopAsked():
                 self._phases.stop(Stop("stopped", event.why or "somebody stopped it"))
             case ev.Tick():
@@ -226,7 +234,7 @@ class SyncerCore:
     def _release_settled(self) -> None:
         """Release the data and the departed learners whose work has just been merged or dropped."""
         if not self._journal.refused:
-            self._members.release_settled()
+            self._departures.release_settled()
 
     def _persisted(self, event: ev.Persisted) -> None:
         """Apply a record that has reached the disk, and announce it."""
@@ -240,7 +248,7 @@ class SyncerCore:
         if record.kind == "phase":
             self._phases.entered()
             if self.state.phase == SUSPENDED:
-                self._members.suspended()
+                self._stopper.stop_for_suspension()
         elif record.kind == "retired":  # the user has removed a site
             self._journal.note("retired", f"{record.fields['learner']} is retired")
         elif record.kind == "lease":  # a learner was assigned data
@@ -256,7 +264,7 @@ class SyncerCore:
         self._rounds.restarted()
         self._phases.restarted()
         if state.phase == SUSPENDED:  # the log may end just after that record
-            self._members.suspended()
+            self._stopper.stop_for_suspension()
         num_members = len(state.roster.everybody())
         text = f"the syncer was restarted (epoch {state.epoch}); sites expected back: {num_members}"
         self._journal.note("restarted", text)
@@ -271,6 +279,6 @@ class SyncerCore:
             else:
                 self._journal.note("busy", f"{member.name} is busy")
                 self._rounds.presence_changed(member)
-        self._members.end_lives()
+        self._departures.check_timeouts()
         self._phases.initialisers.tick()
         self._rounds.tick()
