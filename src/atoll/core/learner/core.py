@@ -11,10 +11,10 @@ is a *cut* (copy a fragment of the model, to make a pseudo-gradient) or an *inst
 merged version of a fragment). Here is one round as a learner sees it, with the code involved:
 
     step 40  done: tell the syncer                                  `_on_boundary`, `reports.py`
-    step 41  the syncer asks for fragment 3: order a cut            `news.py`
-             the loop cuts: upload pseudo-gradient 17               `fragments.py`
+    step 41  the syncer asks for fragment 3: order a cut            `news.py`, `cuts.py`
+             the loop cuts: upload pseudo-gradient 17               `uploads.py`
     step 43  version 8 is out, and contains number 17: download it  `downloads.py`
-    step 44  version 8 has arrived: order the install               `fragments.py`
+    step 44  version 8 has arrived: order the install               `installs.py`
              the loop installs it, and keeps what steps             `install_rule.py`
              42 to 44 changed in this fragment
 
@@ -22,7 +22,7 @@ This file passes each event to the part that handles it, and then orders whateve
 possible (`_proceed`). The parts share one `LearnerState`, which has a `Holding` for each fragment:
 
     start.py       decides when training begins
-    fragments.py   orders cuts, uploads, downloads and installs
+    fragments.py   coordinates cuts, uploads, downloads and installs
     news.py        checks and applies the syncer's messages
     reports.py     tells the syncer the learner's status
     leaving.py     stops the learner

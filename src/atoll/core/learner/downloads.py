@@ -2,7 +2,7 @@
 
 The syncer announces each newly merged version of a fragment (`Holding.latest`). `order_fetches`
 runs after every event, and tells the driver to download what the learner lacks. The driver answers
-with `Fetched` or `FetchFailed`. `fragments.py` then has the version *installed*, which applies it
+with `Fetched` or `FetchFailed`. `installs.py` then has the version *installed*, which applies it
 to the parameters. In a `Holding`, the learner's state for one fragment, a version of -1 means none.
 
 A download is usually small: only the changes since the version that the learner has. It is *large*

@@ -1,6 +1,6 @@
 """Accounts for every token that a learner has trained since it joined, for one fragment.
 
-`fragments.py` keeps one ledger for each fragment of the model, and uses it to decide which work
+The learner keeps one ledger for each fragment of the model, and uses it to decide which work
 goes into the next pseudo-gradient. Each token is in one of four states:
 
     merged      its work is in a version of the shared model

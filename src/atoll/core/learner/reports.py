@@ -15,7 +15,7 @@ from atoll.core.learner.fragments import LearnerFragments
 from atoll.core.learner.state import (
     LearnerState,
 )
-from atoll.core.method.weights import BEYOND_TIME_S
+from atoll.core.method.plausibility import BEYOND_TIME_S
 from atoll.core.reasons import Reason
 
 LONGEST_REPORTED_S = BEYOND_TIME_S / 2

@@ -1,6 +1,6 @@
 """Uploads a learner's pseudo-gradients, and handles those that won't be merged.
 
-`fragments.py` makes a pseudo-gradient from the learner's *work* (what training has changed) on one
+`cuts.py` makes a pseudo-gradient from the learner's *work* (what training has changed) on one
 fragment of the model, and queues a `Transfer` for it. The learner keeps the pseudo-gradient until
 one of the last two rows applies:
 

@@ -12,6 +12,7 @@ through one round, and is the best place to start.
       quorum.py         which learners a round waits for
       intake.py         keeps or drops the uploaded pseudo-gradients
       admission.py      whether a pseudo-gradient may be merged
+      plausibility.py   whether its claimed steps and tokens are believable
       weights.py        a pseudo-gradient's weight and scale
       merge_order.py    the order for one merge, with all weights and credits
       merge_results.py  publishes new versions, and retries failed merges
@@ -22,6 +23,7 @@ through one round, and is the best place to start.
       links.py          its inputs and its result
       interval_score.py which links are worth waiting for
       codings.py        which transfers use int2
+      measurements.py   each site's transfer times, from its reports
       intervals.py      feeds the measured link speeds to sync_interval.py
       interval_texts.py explains the sync interval to people
     Learners

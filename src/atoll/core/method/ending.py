@@ -22,7 +22,7 @@ work, and reports how much is missing.
 
 from __future__ import annotations
 
-from atoll.core.method import intervals, unmerged
+from atoll.core.method import measurements, unmerged
 from atoll.core.method.fragment import Fragment
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
@@ -109,5 +109,5 @@ def _transfer_time_s(run: RunSettings, member: Member) -> float:
     by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * round_trip_s
     # Cap the estimate from the link's speed, in case that speed is close to 0.
     longest_s = run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_s
-    by_link_speed_s = min(intervals.last_transfers_s(member, run), longest_s)
+    by_link_speed_s = min(measurements.last_transfers_s(member, run), longest_s)
     return max(by_round_trips_s, by_link_speed_s)

@@ -27,9 +27,9 @@ from atoll.core.method.admission import refusal
 from atoll.core.method.fragment import Fragment
 from atoll.core.method.journal import Journal
 from atoll.core.method.news import fates_of
+from atoll.core.method.plausibility import why_implausible
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
-from atoll.core.method.weights import why_implausible
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings
 

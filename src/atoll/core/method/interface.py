@@ -31,7 +31,7 @@ from atoll.core import events as ev
 from atoll.core.effects import Credit, Merge, MergeTerm
 from atoll.core.messages import LearnerReport, RunProgress
 from atoll.core.method.links import SyncInterval
-from atoll.core.method.weights import UsualStep
+from atoll.core.method.plausibility import UsualStep
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import Ending, Outcome, Stop

@@ -2,15 +2,12 @@
 
 The *sync interval* is the number of steps between two merges of a fragment of the model. It is at
 least H, and longer if a link needs more time. `sync_interval.py` computes it, as a pure function.
-This module gathers the inputs from the learners' reports, stores the result in `state.interval`,
-and logs changes. `update` is called after every report. Of the settings, P is the number of
-fragments, M the number of expected sites, and `quorum` the fewest sites that a merge needs.
-`run.up_bytes` and `run.down_bytes` are what one learner transfers in a round of all fragments.
+This module gathers the inputs, stores the result in `state.interval`, and logs changes. `update` is
+called after every report. Of the settings, P is the number of fragments, M the number of expected
+sites, and `quorum` the fewest sites that a merge needs.
 
-Each learner measures its link only while bytes are moving (`core/meter.py`), so slow steps, an
-evaluation or a crash don't look like a slow link. A longer sync interval widens the gap between two
-*calls* (requests for a fragment's pseudo-gradients, see `timing.py`), so a change takes effect at
-once. There are three special cases:
+A longer sync interval widens the gap between two *calls* (requests for a fragment's
+pseudo-gradients, see `timing.py`), so a change takes effect at once. There are three special cases:
 
 1. **A site that hasn't joined yet** is assumed to have 100 Mbit/s. Sites differ in how long they
    take to load a large model. If rounds were short meanwhile, a site that is three minutes late
@@ -28,11 +25,11 @@ from __future__ import annotations
 
 from atoll.core.arithmetic import median
 from atoll.core.events import NEVER
-from atoll.core.method.admission import refusal
 from atoll.core.method.interface import Workload
 from atoll.core.method.interval_texts import explanation, link_warnings
 from atoll.core.method.journal import Journal
-from atoll.core.method.links import HEADROOM, SiteLink, SyncInterval, Timing
+from atoll.core.method.links import HEADROOM, SyncInterval, Timing
+from atoll.core.method.measurements import is_being_measured, links_of
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
 from atoll.core.method.sync_interval import interval_for
@@ -47,7 +44,6 @@ hundreds of learners.
 """
 AWAITED_BYTES_S = 100e6 / 8
 """The link speed that is assumed for a site that hasn't joined yet, in bytes per second."""
-MBIT_PER_BYTE = 8e-6
 LOGGED_CHANGE = 1.5
 """The log mentions the sync interval again when it has changed by this factor."""
 
@@ -75,11 +71,31 @@ def update(
     # A site with several processes occupies a buffer for two steps whenever it copies or installs a
     # fragment. Its buffers barely suffice for one call per step, so space calls a bit further.
     state.buffer_gap_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
+
     before = state.interval
     members = [member for member in state.roster.everybody() if _does_link_count(member, state)]
+    timing = _timing_of(members, step_s, state, settings, run, workload)
+    state.interval = interval_for(links_of(members, state, settings, run), timing, before)
+    _log_changes(state, settings, before, out)
+    for fragment in state.fragments:  # case 3 in the module docstring
+        recent_steps = fragment.recent_link_intervals
+        recent_steps[-1] = max(recent_steps[-1], state.interval.steps)
+    state.sites_being_measured = _sites_to_pause_for(members, timing, state, settings)
+    return _is_call_delayed(state)
+
+
+def _timing_of(
+    members: list[Member],
+    step_s: float,
+    state: MethodState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    workload: Workload,
+) -> Timing:
+    """The inputs for `interval_for`, apart from the links. `step_s` is the run's step time."""
     # Case 1 in the module docstring: the download time of a site that hasn't joined yet.
     awaited_s = run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0
-    timing = Timing(
+    return Timing(
         step_s=step_s,
         shortest_steps=settings.H,
         run_steps=_run_steps(members, workload, step_s),
@@ -90,21 +106,19 @@ def update(
         num_fragments=settings.P,
         is_new_model=state.is_new_model,
     )
-    state.interval = interval_for(_links_of(members, state, settings, run), timing, before)
-    _log_changes(state, settings, before, out)
-    for fragment in state.fragments:  # case 3 in the module docstring
-        fragment.recent_link_intervals[-1] = max(
-            fragment.recent_link_intervals[-1], state.interval.steps
-        )
-    # Case 2: calls pause while a site is being measured, but not for longer than the whole run
-    # would take, counted from when the newest site joined.
-    may_pause = state.now_s < state.new_site_s + timing.run_steps * step_s
-    state.sites_being_measured = []
-    if may_pause:
-        state.sites_being_measured = [
-            member.name for member in members if is_being_measured(member, state, settings)
-        ]
-    return _is_call_delayed(state)
+
+
+def _sites_to_pause_for(
+    members: list[Member], timing: Timing, state: MethodState, settings: ProtocolSettings
+) -> list[str]:
+    """The sites whose links must be measured before the next call (case 2 in the module docstring).
+
+    The pause lasts no longer than the whole run would take, from when the newest site joined.
+    """
+    may_pause = state.now_s < state.new_site_s + timing.run_steps * timing.step_s
+    if not may_pause:
+        return []
+    return [member.name for member in members if is_being_measured(member, state, settings)]
 
 
 def _is_call_delayed(state: MethodState) -> bool:
@@ -112,7 +126,7 @@ def _is_call_delayed(state: MethodState) -> bool:
     return state.call_at_s < NEVER
 
 
-def _are_links_awaited(state: MethodState) -> bool:
+def _has_site_joined_recently(state: MethodState) -> bool:
     """Whether a site joined so recently that the run still expects more sites and measurements."""
     return state.now_s < state.new_site_s + AWAITED_S
 
@@ -120,7 +134,7 @@ def _are_links_awaited(state: MethodState) -> bool:
 def are_calls_paused(state: MethodState) -> bool:
     """Whether a call that is due is being delayed until a link has been measured."""
     is_waiting = state.phase == TRAINING and _is_call_delayed(state)
-    return is_waiting and bool(state.sites_being_measured) and _are_links_awaited(state)
+    return is_waiting and bool(state.sites_being_measured) and _has_site_joined_recently(state)
 
 
 def _has_several_processes(state: MethodState) -> bool:
@@ -128,27 +142,9 @@ def _has_several_processes(state: MethodState) -> bool:
     return any(member.report.steps_ahead > 1 for member in state.trusted_live())
 
 
-def is_being_measured(member: Member, state: MethodState, settings: ProtocolSettings) -> bool:
-    """Whether a learner has a download or an upload under way whose speed isn't known yet."""
-    report = member.report
-    if member.state == AWAY:
-        return False
-    if report.backlog and not report.down_bytes_s:
-        return True  # it has versions to download, and no download speed yet
-    if report.up_bytes_s:
-        return False
-    for pseudo_gradient in report.sending:
-        # The report may be older than the pseudo-gradient's arrival.
-        fragment = state.fragments[pseudo_gradient.fragment]
-        has_arrived = fragment.has(pseudo_gradient.id)
-        if not has_arrived and refusal(pseudo_gradient, fragment, member, settings) is None:
-            return True  # its first upload is under way, and the syncer will accept it
-    return False
-
-
 def _awaits_a_site(state: MethodState, settings: ProtocolSettings) -> bool:
     """Whether one of the M expected sites may still join, or has a link that isn't measured yet."""
-    if not _are_links_awaited(state):
+    if not _has_site_joined_recently(state):
         return False
     reports = [member.report for member in state.trusted_live()]
     is_unknown = any(not (report.up_bytes_s or report.down_bytes_s) for report in reports)
@@ -166,74 +162,6 @@ def _does_link_count(member: Member, state: MethodState) -> bool:
         member.state == AWAY and state.now_s >= member.gone_since_s + state.interval.duration_s
     )
     return member.name not in state.guests and not is_gone and UNSENT not in member.report.troubles
-
-
-def _upload_s(member: Member, run: RunSettings) -> float:
-    """How long this learner needs to upload every fragment once; 0 if that isn't known."""
-    # Until a direction has carried something, assume that it is like the other.
-    bytes_s = member.report.up_bytes_s or member.report.down_bytes_s
-    return run.up_bytes / bytes_s if bytes_s else 0.0
-
-
-def _download_s(member: Member, run: RunSettings) -> float:
-    """How long this learner needs to download one new version of every fragment; 0 if unknown."""
-    bytes_s = member.report.down_bytes_s or member.report.up_bytes_s
-    return run.down_bytes / bytes_s if bytes_s else 0.0
-
-
-def last_transfers_s(member: Member, run: RunSettings) -> float:
-    """How long to allow for a learner's transfers at the end of a run: twice the estimate.
-
-    The learner may have to download older versions before it can upload its last work.
-    """
-    num_fragments = len(member.merged_up_to_token)  # one entry for each fragment
-    missed_rounds = member.report.backlog / num_fragments
-    return 2 * (_download_s(member, run) * (1 + missed_rounds) + _upload_s(member, run))
-
-
-def _links_of(
-    members: list[Member], state: MethodState, settings: ProtocolSettings, run: RunSettings
-) -> list[SiteLink]:
-    """Describe each member's link and training speed, as the input for `interval_for`."""
-    speeds = {
-        member.name: member.tokens_per_s for member in members if member.step and member.step_s
-    }
-    # A site that is still downloading the model is assumed to train like the others.
-    usual_speed = median(list(speeds.values()))
-    links = []
-    for member in members:
-        up_s, down_s = _upload_s(member, run), _download_s(member, run)
-        # `up_s` is for the usual compression, but the site may have been told to use fewer bits.
-        relative_size = run.coding_sizes.get(state.interval.up_coding(member.name), 1.0)
-        fragment_upload_s = relative_size * up_s / settings.P
-        link = SiteLink(
-            member.name,
-            up_s,
-            down_s,
-            up_mbit_s=MBIT_PER_BYTE * run.up_bytes / up_s if up_s else 0.0,
-            down_mbit_s=MBIT_PER_BYTE * run.down_bytes / down_s if down_s else 0.0,
-            tokens_per_s=speeds.get(member.name, usual_speed),
-            missed_rounds=member.report.backlog / settings.P,
-            has_piled_up=_has_piled_up(member, state, fragment_upload_s),
-        )
-        links.append(link)
-    return links
-
-
-def _has_piled_up(member: Member, state: MethodState, upload_s: float) -> bool:
-    """Whether a learner's uploads are queueing, as they do after a sudden drop in its link's speed.
-
-    `upload_s` is the time for one upload. Two uploads may overlap briefly in any round, but then
-    both are done within twice that time.
-    """
-    sending = member.report.sending
-    if len(sending) < 2:
-        return False
-    oldest_call_s = min(state.fragments[each.fragment].called_s(each.call) for each in sending)
-    # After a call, a site finishes its current step before it can upload. A site with several
-    # processes (`steps_ahead` is 2) needs up to three steps.
-    until_upload_starts_s = (2 * member.report.steps_ahead - 1) * member.step_s
-    return state.now_s - oldest_call_s > 2 * upload_s + until_upload_starts_s
 
 
 def _run_steps(members: list[Member], workload: Workload, step_s: float) -> float:

@@ -17,14 +17,20 @@ from atoll.core.method import intervals, stalls
 from atoll.core.method.departures import Departures
 from atoll.core.method.join_requests import JoinRequests
 from atoll.core.method.members import Members
+from atoll.core.method.plausibility import BEYOND_TIME_S
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
 from atoll.core.method.stopping import SiteStopper
-from atoll.core.method.weights import BEYOND_TIME_S, MAX_PSEUDO_GRADIENTS, MIN_STEP_S
 from atoll.core.states import LIVE
 
 MOST_STEPS_AHEAD = 2
 """A learner that is told to stop finishes one more step, or two if it has several processes."""
+MIN_STEP_S = 1e-9
+"""No step is faster. Below this, the tokens per second of a few learners could overflow a float."""
+MAX_PSEUDO_GRADIENTS = 16
+"""The most pseudo-gradients per fragment that a report may list. A learner normally has one or two.
+The limit exists because each is checked after every event that concerns the learner.
+"""
 
 
 class Reports:

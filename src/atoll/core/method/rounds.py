@@ -42,10 +42,10 @@ from atoll.core.method.intake import Intake
 from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
 from atoll.core.method.merge_order import merge_order
+from atoll.core.method.plausibility import median_step
 from atoll.core.method.quorum import ABANDONED, MERGED_WITHOUT_QUORUM, Round
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
-from atoll.core.method.weights import median_step
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, LIVE, TRAINING

@@ -28,9 +28,9 @@ from atoll.core.bounded import REMEMBERED, capped_sum, remember
 from atoll.core.events import NEVER, Invited
 from atoll.core.method.fragment import Fragment
 from atoll.core.method.links import SyncInterval
+from atoll.core.method.plausibility import UsualStep, are_steps_credible, credible_tokens
 from atoll.core.method.roster import Member, Roster
 from atoll.core.method.schedule import Schedule
-from atoll.core.method.weights import UsualStep, are_steps_credible, credible_tokens
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import AWAY, BUSY, INITIAL, Outcome, Stop

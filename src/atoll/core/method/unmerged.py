@@ -11,11 +11,11 @@ step 46 in fragment 1. Then `amounts` returns 11 and 5 steps.
 
 from __future__ import annotations
 
-from atoll.core.method import intervals
+from atoll.core.method import measurements
 from atoll.core.method.fragment import Fragment
+from atoll.core.method.plausibility import are_steps_credible, credible_tokens
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
-from atoll.core.method.weights import are_steps_credible, credible_tokens
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LEFT
 from atoll.core.troubles import UNSENT
@@ -74,7 +74,7 @@ def _is_expected(
     if member.state == AWAY or not is_getting_through(state, member):
         return False
     has_merged_work = bool(member.step_tokens)
-    if not has_merged_work and intervals.is_being_measured(member, state, settings):
+    if not has_merged_work and measurements.is_being_measured(member, state, settings):
         return False  # its first upload may take longer than the whole run
     if not are_steps_credible(
         member.step, state.now_s - member.life_began_s, state.usual_step.took_s
