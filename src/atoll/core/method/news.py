@@ -84,17 +84,11 @@ def news_for(
     )
 
 
-def send_refusal(
-    state: MethodState,
-    out: fx.Outbox,
-    name: str,
-    process: str,
-    incarnation: int,
-    reason: Reason,
-    final: bool = True,
-) -> None:
-    """Tell a process why it can't take part. If the refusal is `final`, it should stop asking."""
-    news = msg.News(
+def refusal_for(
+    state: MethodState, name: str, process: str, incarnation: int, reason: Reason, final: bool
+) -> msg.News:
+    """The message that tells a process why it can't take part. If `final`, it should give up."""
+    return msg.News(
         epoch=state.epoch,
         number=state.next_news_number,
         learner=name,
@@ -106,7 +100,18 @@ def send_refusal(
         problem=reason.encoded_problem,
         final=final,
     )
-    out.add(fx.Send(news, reason))
+
+
+def send_refusal(
+    state: MethodState,
+    out: fx.Outbox,
+    name: str,
+    process: str,
+    incarnation: int,
+    reason: Reason,
+    final: bool = True,
+) -> None:
+    out.add(fx.Send(refusal_for(state, name, process, incarnation, reason, final), reason))
 
 
 def _fragment_news(

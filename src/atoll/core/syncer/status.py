@@ -1,8 +1,8 @@
 """Describes a run for people: its progress, its sites, and what it is waiting for.
 
-`status_of` turns the syncer core's state into a dictionary of plain values. `syncer/status.py` adds
-what only the running syncer knows, and the result is what `atoll watch` and the dashboard show. The
-keys appear in `atoll watch --json`, so they must not change.
+`status_of` turns the syncer core's state into a dictionary of plain values. The server
+(`atoll/syncer/status.py`) adds what only it knows, and the result is what `atoll watch` and the
+dashboard show. The keys appear in `atoll watch --json`, so they must not change.
 
 Nothing here changes the state, and no decision of the syncer depends on it. A *problem* is a typed
 form of a message, which each client can word for its own user (`core/problems.py`).
@@ -11,7 +11,6 @@ form of a message, which each client can word for its own user (`core/problems.p
 from __future__ import annotations
 
 import math
-from typing import TypedDict
 
 from atoll.core import problems
 from atoll.core.arithmetic import total
@@ -19,6 +18,7 @@ from atoll.core.explain import BY_HAND, explain
 from atoll.core.method import interval_texts, stalls
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, BUSY, LIVE, Outcome
+from atoll.core.syncer.progress_status import ProgressStatus, progress_status
 from atoll.core.syncer.state import SyncerState
 from atoll.core.syncer.waiting import pause_or_wait
 from atoll.core.wording import enumerated
@@ -29,7 +29,6 @@ from atoll.core.workload import (
     ledger,
     loop_orders,
     loops,
-    progress,
     share_status,
     shares,
 )
@@ -37,7 +36,7 @@ from atoll.core.workload.changes import SiteChanges, lines_of
 from atoll.core.workload.orders import progress_for
 
 
-class CoreStatus(TypedDict, total=False):
+class CoreStatus(ProgressStatus, total=False):
     """What the syncer's core knows about a run. `common/observe/status.py` adds the rest."""
 
     run: str
@@ -48,8 +47,6 @@ class CoreStatus(TypedDict, total=False):
     """Why the run is ending, or has ended."""
     outcome: Outcome | None
     """Set once the run has ended, or is suspended (`verdict.py`)."""
-    length: ledger.LengthKind
-    """How well the run's length is known. If it is unknown, the shares of it below mean nothing."""
     is_work_divided: bool
     """Whether the sites split one machine's job between them, so that a speedup is meaningful."""
     waiting_problem: str
@@ -77,27 +74,6 @@ class CoreStatus(TypedDict, total=False):
     live: int
     busy: int
     away: int
-    trained: int
-    """The tokens that the sites have trained."""
-    merged: int
-    """The tokens in the shared model."""
-    budget: int
-    """The value of `merged` at which the run is expected to end."""
-    merged_steps: int
-    budget_steps: int
-    """The run's length in steps of the user's config, of which `merged_steps` are merged. Both are
-    0 if the length is in tokens.
-    """
-    share_merged: float
-    """The merged fraction of all trained work. The rest is on its way, lost, or too far ahead."""
-    share_trained: float
-    """The fraction of the run's length that is trained, including work that isn't merged yet."""
-    share_in_model: float
-    """The fraction of the run's length that is merged."""
-    left_tokens: float
-    """An estimate of the tokens that remain to be trained."""
-    share_done: float
-    """The fraction that a run which continues this one may skip (`RunSettings.done_before`)."""
     sync_interval: int
     """The most steps that a recent round has had; at least H."""
     sync_interval_why: str
@@ -173,7 +149,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "live": len(roster.names(LIVE)),
         "busy": len(roster.names(BUSY)),
         "away": len(roster.names(AWAY)),
-        **_progress_of(state, run, count),
+        **progress_status(state, run, count),
         "counting": share_status.describe_weighting(state.workload, run),
         "by_shares": shares.are_in_force(state.workload, run),
         "bad_fit": bad_fit,
@@ -239,76 +215,3 @@ def _downloading_remark(state: SyncerState) -> str:
         member.name for member in state.roster.live() if member.report.backlog and not member.step
     ]
     return f"still downloading the model: {enumerated(names)}" if names else ""
-
-
-# ---------------------------------------------------------------- progress
-
-
-def _progress_of(state: SyncerState, run: RunSettings, count: ledger.Count) -> CoreStatus:
-    """The keys that say how far the run has come: in tokens, in steps, and as fractions."""
-    # These amounts are in the unit of the run's length, which is usually samples. `due` is how much
-    # has to be trained, and `unseen_due` estimates that for the data of sites that never joined.
-    # `count.whole.merged` includes work beyond what is due, and `count.merged` doesn't.
-    skipped = state.workload.length.skipped(run)  # trained by an earlier run or a checkpoint
-    length = skipped + count.whole.due + count.unseen_due
-    # The merged steps may exceed the run's length. But with several datasets, a surplus of one must
-    # not hide that another is behind.
-    merged = skipped + (count.merged if count.datasets else count.whole.merged)
-    share_trained = progress.fraction_to_show(state.workload, run, count)
-
-    trained_tokens = batch_check.trained_tokens(state.workload)
-    final_tokens = _final_tokens(state, run, count)
-    # Some merged steps don't count, because their non-IID data was too far ahead.
-    counted_tokens = share_status.share_counted(state.workload) * state.tokens_in_model
-    # `share_trained` includes the skipped part of the length, but `final_tokens` doesn't.
-    left_tokens = final_tokens * (1 - share_trained) * length / max(1, length - skipped)
-    return {
-        "length": count.length,
-        "trained": trained_tokens,
-        "merged": state.tokens_in_model,
-        "budget": final_tokens,
-        "merged_steps": _in_steps(state, run, merged),
-        "budget_steps": _in_steps(state, run, length),
-        "share_merged": min(1.0, counted_tokens / max(1, trained_tokens)),
-        "share_trained": share_trained,
-        "share_in_model": min(1.0, (skipped + count.merged) / length) if length else 0.0,
-        "left_tokens": left_tokens,
-        "share_done": _share_done(state, run, count),
-    }
-
-
-def _in_steps(state: SyncerState, run: RunSettings, amount: float) -> int:
-    """Convert an amount of the run's length to steps of the user's config; 0 for a token budget."""
-    return 0 if run.budget_tokens else state.workload.length.in_config_steps(round(amount), run)
-
-
-def _final_tokens(state: SyncerState, run: RunSettings, count: ledger.Count) -> int:
-    """Estimate how many tokens will be merged when the run ends.
-
-    This is extrapolated if the run's length counts steps, or if guests add work on top of it.
-    """
-    all_tokens_count = state.tokens_in_model == state.merged_length
-    if run.budget_tokens and all_tokens_count:
-        return round(count.whole.due)
-    return (
-        round(count.whole.due * state.tokens_in_model / count.whole.merged)
-        if count.whole.merged
-        else 0
-    )
-
-
-def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> float:
-    """The fraction of this run that a later run, which continues it, may skip.
-
-    The later run skips that fraction of every dataset, so the dataset that is furthest behind
-    counts.
-    """
-    if not state.merged_length:
-        return run.done_before
-    if state.outcome == "complete":
-        return 1.0
-    least_done = min((part.merged / part.due for part in count.datasets if part.due), default=1.0)
-    has_untouched_data = bool(count.unseen)  # a site with its own data has never joined
-    amount = 0.0 if has_untouched_data else min(count.merged, least_done * count.whole.due)
-    # Avoid exactly 0 and 1, which mean "no earlier run" and "the earlier run was complete".
-    return min(0.999, max(1e-9, progress.fraction_of_run(amount, count, state.workload, run)))
