@@ -128,12 +128,7 @@ class AtollCallback(Callback):
         steps_done = self._resumed_step // num_optimizers
         folder = trainer.default_root_dir
         self._site.join(pl_module, trainer.optimizers, steps_done=steps_done, folder=folder)
-        for logger in trainer.loggers:
-            atoll.wrap(logger, "log_metrics", self._log)
-        is_length_known = self._config_steps or self.learner.run_steps
-        if is_length_known:
-            _show_run_in_bar(trainer.progress_bar_callback, lambda: self._site.run_step)
-
+        self._show_run_step(trainer)
         _raise_limits(trainer, self._resumed_epoch, self._resumed_step)
 
         def stepped(*_: object) -> None:
@@ -143,13 +138,20 @@ class AtollCallback(Callback):
             optimizer.register_step_post_hook(stepped) for optimizer in trainer.optimizers
         ]
 
+    def _show_run_step(self, trainer: Trainer) -> None:
+        """Make the loggers and the progress bar show the run's step instead of this site's."""
+        for logger in trainer.loggers:
+            atoll.wrap(logger, "log_metrics", self._log)
+        is_length_known = self._config_steps or self.learner.run_steps
+        if is_length_known:
+            _show_run_in_bar(trainer.progress_bar_callback, lambda: self._site.run_step)
+
     def _log(
         self, original: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
     ) -> None:
         """Wraps a logger's `log_metrics` to use the run's step, and to add Atoll's own metrics."""
         run_step, total_steps = self._site.run_step
-        atoll_metrics = self._site.figures
-        original({**metrics, **atoll_metrics}, run_step if total_steps else step)
+        original({**metrics, **self._site.figures}, run_step if total_steps else step)
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -183,7 +185,7 @@ class AtollCallback(Callback):
         self._num_validations = 0
         counters = trainer.fit_loop.epoch_progress.current
         epochs_behind = max(0, int(self._site.epoch or 0) - trainer.current_epoch)
-        for name in ("ready", "started", "processed", "completed"):
+        for name in ("ready", "started", "processed", "completed"):  # Lightning has four counters
             setattr(counters, name, getattr(counters, name) + epochs_behind)
 
     def _share_loaders(self, trainer: Trainer) -> None:
@@ -202,7 +204,7 @@ class AtollCallback(Callback):
     ) -> None:
         """End any pause for evaluation or saving, and count the batch's tokens."""
         self._site.begin_batch(batch)
-        self._note_best(trainer)  # Lightning saves after all other callbacks
+        self._note_best(trainer)  # only now: Lightning saves after all other callbacks have run
         # The loader stops early when the run's epoch is over, which Lightning can't foresee.
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch |= self._site.is_last_batch
 
@@ -218,21 +220,24 @@ class AtollCallback(Callback):
         self.learner.show(**trainer.callback_metrics)
         if self._has_stepped:
             self._has_stepped = False
-            loss = (outputs or {}).get("loss")  # manual optimization may return no loss
-            if loss is not None and pl_module.automatic_optimization:
-                loss = loss * trainer.accumulate_grad_batches  # Lightning has divided by that
-            is_running = self._site.step(loss=loss)
-            if not is_running:
-                trainer.should_stop = True  # Lightning ignores this below its minimum length
-                trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
-            for scheduler in self._epoch_schedulers:  # don't wait for the site's epoch to end
-                scheduler.step()
+            self._report_step(trainer, pl_module, outputs)
         self._schedule_validation(trainer, batch_idx)
         _raise_limits(trainer, trainer.current_epoch, trainer.global_step)
 
+    def _report_step(self, trainer: Trainer, pl_module: LightningModule, outputs: Any) -> None:
+        """Report an optimizer step to the run, and stop Lightning if the run is over."""
+        loss = (outputs or {}).get("loss")  # manual optimization may return no loss
+        if loss is not None and pl_module.automatic_optimization:
+            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided by that
+        is_running = self._site.step(loss=loss)
+        if not is_running:
+            trainer.should_stop = True  # Lightning ignores this below its minimum length
+            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
+        for scheduler in self._epoch_schedulers:  # don't wait for the site's epoch to end
+            scheduler.step()
+
     def _schedule_validation(self, trainer: Trainer, batch_idx: int) -> None:
-        """Make Lightning validate after this batch if the run has reached the next validation
-        point.
+        """Make Lightning validate after this batch if the run has reached a validation point.
 
         Lightning counts this site's batches in an epoch. But a site only trains on a share of the
         epoch, so it might never reach `val_check_batch`.
@@ -305,9 +310,7 @@ def check_names(trainer: Trainer) -> None:
 
 
 def _num_batches(trainer: Trainer) -> Any:
-    """The batches in one epoch without Atoll; infinite for an `IterableDataset` without a
-    length.
-    """
+    """The batches in one epoch without Atoll; infinite for a dataset without a length."""
     return max(1, trainer.num_training_batches)
 
 

@@ -113,7 +113,7 @@ class TitanLearner:
             (trainer, "should_continue_training", self._should_continue),
             (getattr(trainer, "validator", None), "validate", self._validate),
             (metrics, "log" if is_version_0_4 else "log_async", self._show_loss),
-            (metrics, "log_validation", self._show_held_out_loss),
+            (metrics, "log_validation", self._show_eval_loss),
             *((logger, "log", self._log) for logger in loggers),
         ]
         for owner, name, wrapper in wrappers:
@@ -218,7 +218,7 @@ class TitanLearner:
         self._site.learner.show(loss=loss)
         original(step, loss, *args, **more)
 
-    def _show_held_out_loss(
+    def _show_eval_loss(
         self, original: Callable[..., None], loss: float, *args: Any, **more: Any
     ) -> None:
         """Also send the validation loss to Atoll's dashboard."""
@@ -227,9 +227,8 @@ class TitanLearner:
 
     def _log(self, original: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
         """Add Atoll's metrics to the trainer's, and log them at the step of the whole run."""
-        atoll_metrics = self._site.figures
         run_step, _ = self._site.run_step
-        original(metrics | atoll_metrics, run_step)
+        original(metrics | self._site.figures, run_step)
 
 
 def _is_offloaded(config: Any) -> bool:

@@ -85,6 +85,10 @@ REQUIRED_ATTRIBUTES = (
 PARALLEL_SIZES = ("tp_size", "cp_size")
 """The sizes of tensor and context parallelism, in which several processes share a batch.
 Sequence parallelism (`sp_size`) does too, but `check_names` doesn't require that attribute."""
+LoopValuesFor = Callable[[Any], Any]
+"""Calls the original `Trainer.set_initial_training_values` with the given `TrainingArguments`. The
+result is a tuple that sizes the loop: its first item is the number of epochs, and its last is
+`max_steps`."""
 
 log = logging.getLogger("atoll.learner")
 
@@ -121,14 +125,11 @@ class AtollCallback(TrainerCallback):
         return self._site.learner
 
     def prepare(
-        self, trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: Callable[[Any], Any]
+        self, trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: LoopValuesFor
     ) -> Any:
-        """Describe the job to the run and divide the accumulation, before the Trainer sets up its
-        loop.
+        """Describe the job to the run and divide the accumulation, before the Trainer's loop.
 
-        `values_for` calls the Trainer's `set_initial_training_values` with given arguments. Returns
-        the tuple that the loop should use in place of that method's: its first item is the number
-        of epochs (now `ENDLESS_EPOCHS`), and its last is the config's `max_steps`.
+        This runs in place of `Trainer.set_initial_training_values`, and returns its result.
         """
         self._undo.close()  # the Trainer tries again if it has run out of memory
         check_names(trainer)
@@ -142,24 +143,19 @@ class AtollCallback(TrainerCallback):
         args.gradient_accumulation_steps = assignment.accumulation
         if assignment.reading != "own":  # the sites divide the samples among them
             args.ignore_data_skip = True  # the run knows which samples have been read
-        self._wrap_methods(trainer)
-        # For a stream without a length, the Trainer makes an epoch `max_steps` steps long. This
-        # site needs `division` smaller steps for each step of the config, so lengthen that epoch.
-        longer = copy(args)
-        if args.max_steps > 0:
-            longer.max_steps *= assignment.division
-        return (ENDLESS_EPOCHS, *values_for(longer)[1:-1], self._config_steps)
-
-    def _wrap_methods(self, trainer: Trainer) -> None:
-        """Count the Trainer's batches, and let its loggers and progress bar see the run's step."""
         # A scheduler that exists already is the script's, or is from this Trainer's last training.
         makes_scheduler = trainer.lr_scheduler is None or trainer is self._scheduler_maker
         self._scheduler_maker = trainer if makes_scheduler else None
+        self._wrap_methods(trainer)
+        return _endless_loop_values(args, values_for, assignment.division, self._config_steps)
+
+    def _wrap_methods(self, trainer: Trainer) -> None:
+        """Count the Trainer's batches, and let its loggers and progress bar see the run's step."""
         atoll.wrap(trainer, "training_step", self._training_step)
-        atoll.wrap(trainer.callback_handler, "on_log", self._with_run_step)
+        atoll.wrap(trainer.callback_handler, "on_log", self._log_at_run_step)
         for callback in trainer.callback_handler.callbacks:
             if type(callback).__name__ == "ProgressCallback":
-                atoll.wrap(callback, "on_step_end", self._with_run_step)
+                atoll.wrap(callback, "on_step_end", self._show_run_in_bar)
 
     def _training_step(self, original: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Wraps `Trainer.training_step` to add up the step's loss. Atoll compares the sites'
@@ -171,21 +167,33 @@ class AtollCallback(TrainerCallback):
         self._loss = loss.clone() if self._loss is None else self._loss + loss
         return loss
 
-    def _with_run_step(
+    def _log_at_run_step(
         self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **more: Any
     ) -> Any:
-        """Call a logging method with a copy of `state` that has the run's step and length."""
+        """Wraps `CallbackHandler.on_log` to use the run's step, and to add Atoll's own metrics."""
         if self._site.has_joined:  # the Trainer may evaluate before it trains
-            state = copy(state)
-            state.global_step, state.max_steps = self._site.run_step
-            owner = getattr(original, "__self__", None)
-            bar = getattr(owner, "training_bar", None)  # only a ProgressCallback has one
+            state = self._with_run_step(state)
+            if rest and isinstance(rest[-1], dict):  # the metrics to log
+                rest[-1].update(self._site.figures)
+        return original(args, state, *rest, **more)
+
+    def _show_run_in_bar(
+        self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **more: Any
+    ) -> Any:
+        """Wraps `ProgressCallback.on_step_end`, so that its bar shows the run's step and length."""
+        if self._site.has_joined:
+            state = self._with_run_step(state)
+            progress_callback = getattr(original, "__self__", None)
+            bar = getattr(progress_callback, "training_bar", None)  # only the main process has one
             if bar is not None:
                 bar.total = state.max_steps
-            if rest and isinstance(rest[-1], dict):  # the metrics to log
-                atoll_metrics = self._site.figures
-                rest[-1].update(atoll_metrics)
         return original(args, state, *rest, **more)
+
+    def _with_run_step(self, state: TrainerState) -> TrainerState:
+        """A copy of `state` with the run's step and length instead of this site's."""
+        state = copy(state)
+        state.global_step, state.max_steps = self._site.run_step
+        return state
 
     def on_train_begin(
         self,
@@ -221,7 +229,7 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Put this learner's own latest work back into the model, and follow the run's length."""
         self._site.resume()
-        length = self.learner.run_steps or self._config_steps  # the former is 0 for a token budget
+        length = self.learner.run_steps or self._config_steps  # `run_steps` is 0 for a token budget
         # The Trainer stops itself at `max_steps`, and this step ends at `global_step + 1`.
         state.max_steps = max(length, state.global_step + 2)
         if length != self._scheduled_steps and self._scheduler_maker is not None:
@@ -342,10 +350,22 @@ def _patch_trainer_class() -> None:
     atoll.wrap(Trainer, "set_initial_training_values", values)
 
 
+def _endless_loop_values(
+    args: Any, values_for: LoopValuesFor, division: int, config_steps: int
+) -> tuple[Any, ...]:
+    """The values for a loop with `ENDLESS_EPOCHS`, and the config's own `max_steps`."""
+    # For a stream without a length, the Trainer makes an epoch `max_steps` steps long. This site
+    # needs `division` smaller steps for each step of the config, so lengthen that epoch.
+    longer = copy(args)
+    if args.max_steps > 0:
+        longer.max_steps *= division
+    return (ENDLESS_EPOCHS, *values_for(longer)[1:-1], config_steps)
+
+
 def _job_of(
-    trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: Callable[[Any], Any]
+    trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: LoopValuesFor
 ) -> atoll.Job:
-    """Describe the training as it would be on one machine. See `prepare` for `values_for`."""
+    """Describe the training as it would be on one machine."""
     data = replace(atoll.data_of(loader), batch_size=args.train_batch_size)
     accumulation = args.gradient_accumulation_steps
     # Trainers that generate text have already built a loader whose batches are whole steps, so
@@ -408,9 +428,7 @@ def continue_curves(trainer: Trainer, curve: str) -> None:
 
 
 def _reschedule(trainer: Trainer, num_steps: int) -> None:
-    """Rebuild the scheduler's curve for a run of this length, so that `warmup_steps` still
-    holds.
-    """
+    """Rebuild the scheduler's curve for this length, so that `warmup_steps` still holds."""
     scheduler = trainer.lr_scheduler
     if not isinstance(scheduler, LambdaLR):
         return  # `lr_by_progress` stretches other schedulers instead

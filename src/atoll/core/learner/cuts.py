@@ -105,11 +105,11 @@ class LearnerCuts:
             return False
         if holding.next_base < 0 or not self.state.has_run_begun:
             return False  # there is no version to take the difference from yet
-        is_merge_uninstalled = (
+        would_repeat_merged_work = (
             holding.ledger.find(holding.merged_number) is not None
             and holding.merged_in > holding.next_base
         )
-        if is_merge_uninstalled:
+        if would_repeat_merged_work:
             # Some of the work is merged into a version that won't be installed by the next
             # boundary. A cut would include that work again, and the syncer would refuse it.
             return False

@@ -44,8 +44,7 @@ def must_wait(holding: Holding, state: LearnerState) -> bool:
         return False
     if holding.ledger.open_tokens(state.tokens) == 0:
         return False
-    is_merge_uninstalled = holding.base < holding.merged_in
-    return is_merge_uninstalled or _may_be_merging(holding)
+    return holding.is_merge_uninstalled or _may_be_merging(holding)
 
 
 def _may_be_merging(holding: Holding) -> bool:

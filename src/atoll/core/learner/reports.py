@@ -2,7 +2,7 @@
 
 Every report has the learner's full status. Reports go out after each step, when something that the
 syncer is waiting for changes, and as a heartbeat every `beat_s`. So the learner needn't know which
-messages arrived, and a lost message costs two seconds at most.
+messages arrived, and a lost message is made up for by the next heartbeat at the latest.
 
 `messages.LearnerReport` explains each field.
 """
@@ -57,7 +57,7 @@ class LearnerReporter:
             )
             self._out.add(fx.Say(asking, Reason("asks")))
             return
-        sending, sent = self._fragments.uploads.pseudo_gradients()
+        sending, sent = self._fragments.uploads.sending_and_sent()
         report = msg.LearnerReport(
             *header,
             incarnation=state.incarnation,

@@ -63,7 +63,9 @@ class LearnerStart:
         elif own.status == UNREAD:
             own.status = UNUSED
         elif own.status == INSTALLED and self._is_version_0_saved() and not self._matches_run():
-            self._forget(Reason("other_weights", "the run began with other weights than this site"))
+            self._discard_own_weights(
+                Reason("other_weights", "the run began with other weights than this site")
+            )
 
     def _is_early(self) -> bool:
         """Whether the syncer would accept work on top of version 0."""
@@ -99,9 +101,9 @@ class LearnerStart:
         elif event.digest:
             state.own_weights = OwnWeights(INSTALLED, event.digest, read_s=state.now_s)
         else:
-            self._forget(Reason("own", "they aren't finite"))
+            self._discard_own_weights(Reason("own", "they aren't finite"))
 
-    def _forget(self, reason: Reason) -> None:
+    def _discard_own_weights(self, reason: Reason) -> None:
         """Stop using the learner's own weights, so that every fragment is downloaded."""
         state = self.state
         state.own_weights.status = UNUSED
@@ -126,22 +128,28 @@ class LearnerStart:
             return False  # the run's digest is different, or hasn't been announced yet
         if any(holding.install for holding in state.holdings):
             return False  # an install that was ordered while joining would overwrite the first step
-        is_up_to_date = self._is_version_0_saved() and self._num_ready() == self.settings.P
+        is_up_to_date = (
+            self._is_version_0_saved() and self._num_ready_fragments() == self.settings.P
+        )
         return is_up_to_date or state.now_s >= self._wait_until_s()
 
-    def _num_ready(self) -> int:
-        """How many fragments there is no need to wait for: their newest version is the saved
-        version 0, or a later version is installed.
+    def _num_ready_fragments(self) -> int:
+        """How many fragments a learner that starts from its own weights no longer waits for.
+
+        A fragment is ready if the syncer has saved version 0 and nothing newer, so that the own
+        weights are up to date, or if a merged version is installed.
         """
-        return len(
-            [holding for holding in self.state.holdings if holding.latest == 0 or holding.base > 0]
-        )
+        holdings = self.state.holdings
+        return len([holding for holding in holdings if holding.latest == 0 or holding.base > 0])
 
     def _wait_until_s(self) -> float:
-        """When to stop waiting, because the whole wait would be longer than `WAIT_S` at this pace.
-        With eight fragments, the first has to be ready after 2.5 s, and the second after 5 s.
+        """When to start training anyway, unless another fragment is ready by then.
+
+        Each fragment gets an equal part of `WAIT_S`. With eight fragments, the first has to be
+        ready after 2.5 s, and the second after 5 s.
         """
-        return self.state.own_weights.read_s + WAIT_S * (self._num_ready() + 1) / self.settings.P
+        allowed_s = WAIT_S * (self._num_ready_fragments() + 1) / self.settings.P
+        return self.state.own_weights.read_s + allowed_s
 
     def next_deadline_s(self) -> float:
         """When `may_train` could change without any other event."""

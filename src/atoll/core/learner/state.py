@@ -121,6 +121,11 @@ class Holding:
         return max(self.base, self.fetched)
 
     @property
+    def is_merge_uninstalled(self) -> bool:
+        """Whether the learner's work is merged into a version that it hasn't installed yet."""
+        return self.base < self.merged_in
+
+    @property
     def next_base(self) -> int:
         """The version that will be installed after the next boundary."""
         return self.base if self.install is None else self.install.version

@@ -45,7 +45,7 @@ class LearnerUploads:
         self.state = state
         self._out = out
 
-    def pseudo_gradients(self) -> tuple[tuple[PseudoGradient, ...], tuple[PseudoGradient, ...]]:
+    def sending_and_sent(self) -> tuple[tuple[PseudoGradient, ...], tuple[PseudoGradient, ...]]:
         """The pseudo-gradients being uploaded, and the uploaded ones whose fate isn't known yet."""
         uploading = {transfer.number for transfer in self.state.transfers}
         sending, sent = [], []
@@ -102,8 +102,7 @@ class LearnerUploads:
             if self.state.transfer(fate.number) is None:
                 self.state.transfers.append(Transfer(fate.fragment, fate.number))
             return
-        is_merge_uninstalled = holding.base < holding.merged_in
-        if is_merge_uninstalled and fate.number <= holding.merged_number:
+        if holding.is_merge_uninstalled and fate.number <= holding.merged_number:
             return  # the pseudo-gradient was merged, and installing that version will settle it
         self._drop(fate.fragment, fate.number, Reason(fate.code, fate.sentence))
 

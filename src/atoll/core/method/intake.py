@@ -88,13 +88,10 @@ class Intake:
         previous: PseudoGradient | None,
     ) -> Reason | None:
         """Why to drop a new upload, if at all. `previous` is the learner's waiting upload."""
-        if reason := self._why_unmergeable(
-            pseudo_gradient, self.state.fragments[pseudo_gradient.fragment]
-        ):
+        state, fragment = self.state, self.state.fragments[pseudo_gradient.fragment]
+        if reason := self._why_unmergeable(pseudo_gradient, fragment):
             return reason
-        if reason := why_implausible(
-            pseudo_gradient, member, self.state.usual_step, self.state.now_s
-        ):
+        if reason := why_implausible(pseudo_gradient, member, state.usual_step, state.now_s):
             return reason
         if defect:
             return Reason(defect, f"the data in {pseudo_gradient.id} was rejected: {defect}")
@@ -105,8 +102,7 @@ class Intake:
     def _measure_arrival(
         self, fragment: Fragment, pseudo_gradient: PseudoGradient, member: Member
     ) -> None:
-        """Measure how long this learner takes from call to arrival, which sets how long rounds
-        wait.
+        """Measure how long this learner takes from call to arrival, for the timing of rounds.
 
         Late and refused pseudo-gradients are measured too. A call isn't measured if the learner
         hadn't trained yet, because it was still downloading the model.

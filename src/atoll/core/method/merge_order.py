@@ -58,7 +58,7 @@ def merge_order(
             credited.append(replace(term, credit=Credit(seat=0, work=0.0)))
             continue
         num_tokens = _tokens_to_count(state, member, capped[member.name])
-        if term.counts:  # the fraction that counts is 0 if its dataset is far ahead of its share
+        if term.counts:  # `counts` is 0 if the term's dataset is far ahead of its share
             merged_tokens = capped_sum(merged_tokens, num_tokens)
         credit = None  # the work of guests (untrusted learners) doesn't shorten the run
         if state.joined_as_trusted(member.name) and member.name not in state.guests:

@@ -6,7 +6,7 @@ The syncer's *driver*, which does the I/O and the arithmetic, answers with an ev
     `Merged`           the new version is on disk: publish it, which tells the learners
     `MergeFailed`      `Rounds.tick` orders it again after a pause, unless the failure is final
 
-Versions come about in two more ways:
+Two more events add a version:
 
     `InitialStored`    version 0, the initial weights, is on disk: publish it
     `MergeRecovered`   a restarted syncer has read an earlier merge from its log
@@ -45,11 +45,9 @@ class MergeResults:
         if merge is None:
             return
         fragment = self.state.fragments[merge.fragment]
-        # `merge_s` is the time since the round closed, and `merges_s` only the computing times.
         self.state.merge_s = smooth(self.state.merge_s, self.state.now_s - fragment.closed_s)
-        self.state.recent_merge_compute_s = [*self.state.recent_merge_compute_s, event.took_s][
-            -MERGES_REMEMBERED:
-        ]
+        compute_times_s = [*self.state.recent_merge_compute_s, event.took_s]
+        self.state.recent_merge_compute_s = compute_times_s[-MERGES_REMEMBERED:]
         self.state.is_new_model = event.is_new_model
         fragment.merge = None
         fragment.retry_pause_s, fragment.retry_at_s = 0.0, NEVER

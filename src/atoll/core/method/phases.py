@@ -10,7 +10,7 @@
 "finishing", because it has no work to collect. A finishing run goes back to training if work was
 lost at its very end. An ended run does so if its length is raised.
 
-**A phase begins when its record is on disk.** Until then it is only `proposed`. Learners hear of it
+**A phase begins when its record is on disk.** Until then it is only proposed. Learners hear of it
 afterwards, so a restart can't take the run back to an earlier phase than the one they know. The
 exception is `reopen`.
 
@@ -175,9 +175,7 @@ class Phases:
         self.out.notify(self.state.roster.members)
 
     def restarted(self) -> None:
-        """Reset the phase's timers after a syncer restart, and reopen a run whose budget was
-        raised.
-        """
+        """After a syncer restart, reset the timers, and reopen a run whose budget was raised."""
         state = self.state
         state.proposed_phase = ""
         self.initialisers.release()

@@ -119,7 +119,7 @@ class Round:
             self.expected_tokens += self.expected[name]
 
     def wait_for(self, names: Container[str]) -> None:
-        """Wait for exactly these learners, as far as they were called and haven't answered."""
+        """Wait for exactly those of these learners that were called and haven't answered."""
         self.missing = {
             name: tokens
             for name, tokens in self.expected.items()

@@ -151,10 +151,9 @@ class Reports:
         return (is_unacknowledged or has_stepped) and is_beat_over
 
     def _act_on_report(self, member: Member, has_stepped: bool) -> None:
-        """Hand out data, answer announced uploads, and remove the learner if it must or wants to
-        go.
+        """Hand out data, answer announced uploads, and remove a learner that has to go.
 
-        Each of the last three checks may end the learner's membership.
+        The checks for duplicate batches, for a stall and for leaving may each end its membership.
         """
         state, is_leaving = self.state, bool(member.report.leaving)
         self._workload.hand_out_data(member, self._out)

@@ -9,14 +9,9 @@ of the others:
     a round is open  until enough learners have answered, or time runs out  `_close_if_over`
     merging          until the new version is on disk, and is published     `merge_results.py`
 
-An open round (`quorum.py`) goes through these moments:
-
-    call       the live learners are asked
-    K answers  a merge is possible now                                    `has_min_answers`
-    quorum     those that answered also have half of the expected tokens  `has_quorum`
-    grace      the round waits a little longer for the others             `grace_s`
-    merge      when all have answered, or the grace is over               `closes_at_s()`
-    abandon    instead, if fewer than K have sent work by the deadline    `deadline_s`
+`quorum.py` has the rules for closing a round. In short: once K learners with half of the expected
+tokens have answered (a *quorum*), the round waits a little longer for the others (the *grace*). If
+fewer than K have sent work by its deadline, it is *abandoned*.
 
 No tensors are handled here. A closed round becomes a `Merge` effect (`merge_order.py`), which the
 syncer's driver carries out and answers with a `Merged` event.
@@ -26,7 +21,7 @@ merge. `intake.py` decides which uploads to keep.
 
 **At the end of a run** each fragment collects all remaining work (`last_rounds.py`).
 
-K is `settings.quorum`. With `on_quorum_loss = "degrade"`, fewer do while fewer are live.
+K is `settings.quorum`. With `on_quorum_loss = "degrade"`, K is capped at the live learners.
 """
 
 from __future__ import annotations
@@ -95,10 +90,6 @@ class Rounds:
         self.out = out
         self.intake = Intake(settings, state, out)
 
-    @property
-    def _now_s(self) -> float:
-        return self.state.now_s
-
     def mark_changed(self, fragment: Fragment, names: Iterable[str]) -> None:
         """Note that a fragment has changed, so that the learners' next messages include it.
 
@@ -120,7 +111,9 @@ class Rounds:
         ]
         while (index := self.state.schedule.pick(self._num_needed(), blocked)) is not None:
             call_at_s = timing.next_call_s(self.state, self.settings)
-            if self._now_s < call_at_s:  # too soon after the previous call, so `tick` tries again
+            if (
+                self.state.now_s < call_at_s
+            ):  # too soon after the previous call, so `tick` tries again
                 self.state.call_at_s = call_at_s
                 return
             blocked[index] = True
@@ -147,8 +140,10 @@ class Rounds:
     def note_call(self, fragment: Fragment) -> None:
         """Give the fragment its next round number, and remember when that round began."""
         fragment.round_number += 1
-        self.state.called_s = self._now_s
-        fragment.calls = [*fragment.calls, (fragment.round_number, self._now_s)][-CALLS_REMEMBERED:]
+        self.state.called_s = self.state.now_s
+        fragment.calls = [*fragment.calls, (fragment.round_number, self.state.now_s)][
+            -CALLS_REMEMBERED:
+        ]
 
     def _expect(self, round: Round, fragment_number: int, member: Member) -> None:
         """Add a learner to a round, and expect the tokens it has trained since the last call."""
@@ -254,9 +249,9 @@ class Rounds:
     def _update_quorum(self, round: Round) -> None:
         """Work out if the round has a *quorum*: enough learners, with enough of the tokens."""
         needed = self._num_needed()
-        if self.settings.on_quorum_loss == "degrade":  # some may have joined since the call
+        if self.settings.on_quorum_loss == "degrade":  # need no more learners than were called
             needed = max(1, min(needed, len(round.expected)))
-        round.update_quorum(needed, self.settings.min_token_share, self._now_s)
+        round.update_quorum(needed, self.settings.min_token_share, self.state.now_s)
 
     def _close_if_over(self, fragment: Fragment) -> None:
         """Merge or abandon the fragment's open round, if it has nothing more to wait for."""
@@ -266,14 +261,16 @@ class Rounds:
         had_quorum = round.has_quorum
         self._update_quorum(round)
         if round.has_quorum and not had_quorum:  # measure this, for the time limits of later rounds
-            waited_s = self._now_s - round.called_s
+            waited_s = self.state.now_s - round.called_s
             self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
-        if self._now_s >= round.deadline_s and round.needs_more_steps(self.state.roster.members):
+        if self.state.now_s >= round.deadline_s and round.needs_more_steps(
+            self.state.roster.members
+        ):
             # A learner with very slow steps hasn't had a chance to answer yet, so wait a bit more.
-            round.deadline_s = self._now_s + self.settings.beat_s
-        if self._now_s < round.closes_at_s():
+            round.deadline_s = self.state.now_s + self.settings.beat_s
+        if self.state.now_s < round.closes_at_s():
             return
-        reason = round.why(self._now_s)
+        reason = round.why(self.state.now_s)
         if reason.code != ABANDONED:
             fragment.round = None
             self._order_merge(fragment, round, reason)
@@ -296,7 +293,7 @@ class Rounds:
         self.intake.drop_outdated(fragment)
         pseudo_gradients = round.arrived | fragment.fallback
         fragment.fallback = {}
-        fragment.closed_s = self._now_s
+        fragment.closed_s = self.state.now_s
         self._tally_round(round, pseudo_gradients)
         fragment.merge = merge_order(
             self.state,
@@ -316,7 +313,7 @@ class Rounds:
         tally.learners_live += len({*live, *pseudo_gradients})
         if round.has_quorum:
             tally.grace_s += round.grace_s
-            tally.waited_s += self._now_s - round.quorum_s
+            tally.waited_s += self.state.now_s - round.quorum_s
 
     def merge_work_of(self, names: Collection[str]) -> None:
         """Merge the work of these departed learners now, instead of waiting for a round to close.
@@ -334,8 +331,8 @@ class Rounds:
         if round is None:  # only fallbacks are here, so make up a round that ends at once
             round = Round(
                 fragment.round_number,
-                called_s=self._now_s,
-                deadline_s=self._now_s,
+                called_s=self.state.now_s,
+                deadline_s=self.state.now_s,
                 grace_s=0.0,
                 longest_grace_s=0.0,
             )
@@ -360,7 +357,7 @@ class Rounds:
     def tick(self) -> None:
         """Retry failed merges, and close rounds that have timed out."""
         for fragment in self.state.fragments:
-            if fragment.retry_at_s <= self._now_s and fragment.merge is not None:
+            if fragment.retry_at_s <= self.state.now_s and fragment.merge is not None:
                 fragment.retry_at_s = NEVER
                 self.out.add(fragment.merge)
         self.close_and_call()

@@ -26,7 +26,7 @@ from __future__ import annotations
 from atoll.core.method import intervals
 from atoll.core.method.interface import Workload
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Clocks, MethodState
+from atoll.core.method.state import MethodState
 from atoll.core.method.timing import quorum_step_s
 from atoll.core.method.unmerged import MISSED_CALLS
 from atoll.core.reasons import HUNG, STALLED, Reason
@@ -41,8 +41,6 @@ in a row, no useful scale is left to try.
 NOTHING_COUNTS = "no site's training was reaching the model"
 """The reason shown for a run that is suspended because all its sites have stalled."""
 IF_NORMAL = "If that is normal, raise {} under [run]"
-WHOLE_LIMIT, HALF_LIMIT = 1.0, 0.5
-"""A site is stopped when a timer passes its whole limit. `have_all_stalled` uses half of it."""
 
 
 def note_report(
@@ -113,25 +111,54 @@ def why_stalled(
     run: RunSettings,
     workload: Workload,
     member: Member,
-    fraction: float = WHOLE_LIMIT,
 ) -> Reason | None:
-    """Why to stop a trusted site, if one of its timers has passed this fraction of its limit."""
+    """Why to stop a trusted site, if one of its timers has passed its limit."""
     clocks = state.clocks[member.name]
-    if max(clocks.paused_s, clocks.idle_s, clocks.unmerged_s) <= fraction * run.patience_s:
+    if max(clocks.paused_s, clocks.idle_s, clocks.unmerged_s) <= run.patience_s:
         return None  # no limit is below `patience_s`
-    return _why_not_stepping(settings, run, member, clocks, fraction) or _why_not_merged(
-        state, settings, run, workload, member, fraction
-    )
+    if reason := _why_not_stepping(state, settings, run, member):
+        return reason
+    if reason := _why_not_merged(state, settings, run, member):
+        # If no site's work is being merged, the fault is probably not this site's. Then it only
+        # counts as stalled once all sites have.
+        are_others_merged = _has_recent_merge(
+            state, _unmerged_limit_s(state, settings, run, member)
+        )
+        if are_others_merged or have_all_stalled(state, settings, run, workload):
+            return reason
+    return None
+
+
+def have_all_stalled(
+    state: MethodState, settings: ProtocolSettings, run: RunSettings, workload: Workload
+) -> bool:
+    """Whether every trusted site has stalled, and no missing site is expected back.
+
+    Sites that stall together reach their limits one after another, so half of a limit is enough
+    here.
+    """
+    for member in state.trusted():
+        if member.state == AWAY:
+            return False
+        not_stepping = _why_not_stepping(state, settings, run, member, fraction=0.5)
+        not_merged = _why_not_merged(state, settings, run, member, fraction=0.5)
+        if not (not_stepping or not_merged):
+            return False
+    return not workload.expects_a_site_back()
 
 
 def _why_not_stepping(
-    settings: ProtocolSettings, run: RunSettings, member: Member, clocks: Clocks, fraction: float
+    state: MethodState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    member: Member,
+    fraction: float = 1.0,
 ) -> Reason | None:
-    """Check the timers `paused_s` and `idle_s`."""
+    """Check the timers `paused_s` and `idle_s` against this fraction of their limits."""
+    clocks = state.clocks[member.name]
     name, skipped = member.name, member.report.received.skipped
-    code = (
-        HUNG if member.tokens_in_all_merges else STALLED
-    )  # a restart may help if it has worked before
+    # A restart may help if the site has worked before.
+    code = HUNG if member.tokens_in_all_merges else STALLED
     long_limit_s = max(run.max_held_s, run.patience_s)  # by default an hour, and 30 minutes
     if clocks.paused_s > fraction * long_limit_s:
         text = f"{name} has paused for {duration(clocks.paused_s)}, without a forward pass"
@@ -154,53 +181,44 @@ def _why_not_merged(
     state: MethodState,
     settings: ProtocolSettings,
     run: RunSettings,
-    workload: Workload,
     member: Member,
-    fraction: float,
+    fraction: float = 1.0,
 ) -> Reason | None:
-    """Check the timer `unmerged_s`. Its limit allows for several missed rounds and an upload.
-
-    If no site's work is being merged, the fault is probably not this site's. Then it only counts as
-    stalled once all sites have. `have_all_stalled` finds that out by calling this function for each
-    site with `HALF_LIMIT`, which skips that question and so ends the recursion.
-    """
+    """Check the timer `unmerged_s` against this fraction of its limit."""
     unmerged_s = state.clocks[member.name].unmerged_s
-    step_s = max(member.step_s, quorum_step_s(state, settings))  # its own, or the run's pace
-    allowed_per_step_s = MISSED_CALLS * step_s
-    upload_s = run.fragment_s
-    # By default, with steps of 1 s: 1800 s, plus 4 rounds of 24 steps, plus 120 s.
-    limit_s = run.patience_s + settings.H * allowed_per_step_s + upload_s
+    limit_s = _unmerged_limit_s(state, settings, run, member)
     if _has_recent_merge(state, limit_s):
         # Rounds that were lengthened for slow links do produce merges, so allow for them.
-        limit_s += state.needed_steps * allowed_per_step_s
-    elif fraction == WHOLE_LIMIT and not have_all_stalled(state, settings, run, workload):
-        return None  # nobody's work is being merged, so this site isn't to blame
+        limit_s += _missed_rounds_s(state, settings, member, round_steps=state.needed_steps)
     if member.step_s and unmerged_s > fraction * limit_s:
         text = f"no work of {member.name} has been merged for {duration(unmerged_s)}"
         return Reason(STALLED, f"{text}. Check its link, and the syncer's log")
     return None
 
 
+def _unmerged_limit_s(
+    state: MethodState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> float:
+    """The usual limit of `unmerged_s`. It allows for several missed rounds and an upload.
+
+    By default, with steps of 1 s: 1800 s, plus 4 rounds of 24 steps, plus 120 s.
+    """
+    missed_rounds_s = _missed_rounds_s(state, settings, member, round_steps=settings.H)
+    return run.patience_s + missed_rounds_s + run.fragment_s
+
+
+def _missed_rounds_s(
+    state: MethodState, settings: ProtocolSettings, member: Member, round_steps: int
+) -> float:
+    """How long `MISSED_CALLS` rounds take, at the site's pace or the run's, whichever is slower."""
+    step_s = max(member.step_s, quorum_step_s(state, settings))
+    return round_steps * (MISSED_CALLS * step_s)
+
+
 def _has_recent_merge(state: MethodState, within_s: float) -> bool:
     """Whether any trusted site that isn't away has had work merged in the last `within_s`."""
     merged = (site for site in state.trusted() if site.tokens_in_all_merges and site.state != AWAY)
     return any(state.clocks[site.name].unmerged_s <= within_s for site in merged)
-
-
-def have_all_stalled(
-    state: MethodState, settings: ProtocolSettings, run: RunSettings, workload: Workload
-) -> bool:
-    """Whether every trusted site has stalled, and no missing site is expected back.
-
-    Sites that stall together reach their limits one after another, so half of a limit is enough
-    here.
-    """
-    for member in state.trusted():
-        if member.state == AWAY:
-            return False
-        if not why_stalled(state, settings, run, workload, member, HALF_LIMIT):
-            return False
-    return not workload.expects_a_site_back()
 
 
 def long_pauses(state: MethodState, run: RunSettings) -> list[str]:

@@ -35,9 +35,7 @@ def apply_merge(
     fragment = state.fragments[merge.fragment]
     assert merge.version == fragment.version + 1, "versions rise by one"
     fragment.version, fragment.digest = merge.version, digest
-    fragment.last_refusal = (
-        ""  # work is getting merged, so the status needn't show the last refusal
-    )
+    fragment.last_refusal = ""  # work is getting merged, so the status needn't show it any more
 
     # The merge has the fragment's new totals. The model's are their means over all fragments.
     fragment.merged_tokens = merge.merged_tokens

@@ -160,10 +160,7 @@ def _sites_ahead_of_syncer(state: SyncerState, now_s: float) -> list[str]:
 
 
 def _refused_lately(refused: Mapping[str, RefusedProcess], now_s: float) -> list[str]:
-    """The site names under which a process has been refused in the last `REFUSAL_SHOWN_S` seconds.
-
-    `refused` has each name's latest refused process (a `RefusedProcess`).
-    """
+    """The site names under which a process was refused in the last `REFUSAL_SHOWN_S` seconds."""
     return [
         name for name, process in refused.items() if now_s <= process.refused_s + REFUSAL_SHOWN_S
     ]

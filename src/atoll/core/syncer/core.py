@@ -10,10 +10,11 @@ split into fragments, which are merged separately. Every H steps, the syncer *ca
 asks the learners for their *pseudo-gradients*, the changes that their training has made to it.
 Example: fragment 3 is at version 7, H = 8, and learners a and b take one step per second. Both have
 taken 8 steps since the last call of this fragment.
+
      0.0 s  a reports step 40, so fragment 3 is due             `Reports.handle`, `Schedule.pick`
             call a and b: "copy fragment 3"                     `Rounds._call`, `_send_news`
      1.8 s  a's pseudo-gradient 17 arrives. Wait for b          `_arrived`, `Rounds.arrived`
-     2.1 s  b's arrives too. All are in: close the round        `_close_if_over`, `_close`
+     2.1 s  b's arrives too. All are in: close the round        `Rounds._close_if_over`
             ask the driver to merge both                        effect `Merge`
      2.6 s  version 8 is computed, and on disk                  event `Merged`, `MergeResults`
             tell a and b that it includes both                  `_publish`, `_send_news`
