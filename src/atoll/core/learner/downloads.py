@@ -16,14 +16,7 @@ from atoll.core import events as ev
 from atoll.core.arithmetic import smooth, total
 from atoll.core.events import NEVER
 from atoll.core.learner import last_cut
-from atoll.core.learner.state import (
-    INSTALLED,
-    JOINING,
-    LEAVING,
-    READING,
-    Holding,
-    LearnerState,
-)
+from atoll.core.learner.state import INSTALLED, JOINING, LEAVING, READING, Holding, LearnerState
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 

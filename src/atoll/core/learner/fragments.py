@@ -35,10 +35,7 @@ from atoll.core.learner import last_cut
 from atoll.core.learner.cuts import LearnerCuts
 from atoll.core.learner.downloads import LearnerDownloads
 from atoll.core.learner.installs import LearnerInstalls
-from atoll.core.learner.state import (
-    Holding,
-    LearnerState,
-)
+from atoll.core.learner.state import Holding, LearnerState
 from atoll.core.learner.uploads import LearnerUploads
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings

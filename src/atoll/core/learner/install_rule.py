@@ -25,11 +25,7 @@ from __future__ import annotations
 
 from atoll.core import effects as fx
 from atoll.core.ids import PseudoGradient
-from atoll.core.learner.state import (
-    JOINING,
-    Holding,
-    LearnerState,
-)
+from atoll.core.learner.state import JOINING, Holding, LearnerState
 from atoll.core.method.weights import scale_of
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings

@@ -14,11 +14,7 @@ from __future__ import annotations
 from atoll.core import effects as fx
 from atoll.core.learner import install_rule, last_cut
 from atoll.core.learner.cuts import LearnerCuts
-from atoll.core.learner.state import (
-    JOINING,
-    Holding,
-    LearnerState,
-)
+from atoll.core.learner.state import JOINING, Holding, LearnerState
 from atoll.core.learner.uploads import LearnerUploads
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings

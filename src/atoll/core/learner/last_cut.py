@@ -18,12 +18,7 @@ Both waits end at `LearnerState.settle_at_s`, after half of the time that is all
 
 from __future__ import annotations
 
-from atoll.core.learner.state import (
-    LAST_CUT,
-    LEAVING,
-    Holding,
-    LearnerState,
-)
+from atoll.core.learner.state import LAST_CUT, LEAVING, Holding, LearnerState
 
 
 def request(holding: Holding, state: LearnerState) -> None:

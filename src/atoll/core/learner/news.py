@@ -19,11 +19,7 @@ from atoll.core.arithmetic import total
 from atoll.core.learner.fragments import LearnerFragments
 from atoll.core.learner.leaving import LearnerLeaving
 from atoll.core.learner.reports import LearnerReporter
-from atoll.core.learner.state import (
-    APART,
-    UNUSED,
-    LearnerState,
-)
+from atoll.core.learner.state import APART, UNUSED, LearnerState
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.states import FINISHING, INITIAL
 

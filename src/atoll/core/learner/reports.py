@@ -12,9 +12,7 @@ from __future__ import annotations
 from atoll.core import effects as fx
 from atoll.core import messages as msg
 from atoll.core.learner.fragments import LearnerFragments
-from atoll.core.learner.state import (
-    LearnerState,
-)
+from atoll.core.learner.state import LearnerState
 from atoll.core.method.plausibility import BEYOND_TIME_S
 from atoll.core.reasons import Reason
 

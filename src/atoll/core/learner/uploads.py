@@ -25,11 +25,7 @@ from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
 from atoll.core.ids import PseudoGradient
 from atoll.core.learner import last_cut
-from atoll.core.learner.state import (
-    NON_FINITE,
-    LearnerState,
-    Transfer,
-)
+from atoll.core.learner.state import NON_FINITE, LearnerState, Transfer
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 

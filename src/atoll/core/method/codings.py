@@ -22,13 +22,7 @@ from collections.abc import Sequence
 
 from atoll.core.ids import USUAL, Coding
 from atoll.core.method.interval_score import best_target_s
-from atoll.core.method.links import (
-    HEADROOM,
-    SiteLink,
-    SyncInterval,
-    Timing,
-    sites_keeping_up,
-)
+from atoll.core.method.links import HEADROOM, SiteLink, SyncInterval, Timing, sites_keeping_up
 
 INT2_ABOVE_STEPS = 24
 """A model that is trained from scratch gains from short rounds. Once a round takes more steps than

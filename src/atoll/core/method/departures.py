@@ -33,12 +33,7 @@ from atoll.core.method.phases import Phases
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
 from atoll.core.method.state import LOST, LOST_LINK
-from atoll.core.reasons import (
-    ENDED,
-    REPLACED,
-    SUSPENDED,
-    Reason,
-)
+from atoll.core.reasons import ENDED, REPLACED, SUSPENDED, Reason
 from atoll.core.states import AWAY, GAVE_UP, LEFT, RETIRED
 
 WORDS_FOR_END = {LEFT: "left", LOST: "is gone", REPLACED: "was replaced"}

@@ -21,13 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from atoll.core.method.links import (
-    HEADROOM,
-    SiteLink,
-    SyncInterval,
-    Timing,
-    catch_up_round_s,
-)
+from atoll.core.method.links import HEADROOM, SiteLink, SyncInterval, Timing, catch_up_round_s
 
 SCORE_PER_DOUBLING = 0.95
 """The factor by which the score falls when rounds become twice as long. This is a judgement: a

@@ -36,14 +36,7 @@ from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
 from atoll.core.method.state import RefusedProcess
 from atoll.core.method.stopping import SiteStopper
-from atoll.core.reasons import (
-    LIFE_OVER,
-    NO_LENGTH_YET,
-    OLD_COPY,
-    REPLACED,
-    SUSPENDED,
-    Reason,
-)
+from atoll.core.reasons import LIFE_OVER, NO_LENGTH_YET, OLD_COPY, REPLACED, SUSPENDED, Reason
 from atoll.core.states import AWAY, FINISHING
 from atoll.core.troubles import DISPUTED, sentence
 

@@ -28,12 +28,7 @@ from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
 from atoll.core.method.state import Record
 from atoll.core.method.stopping import SiteStopper
-from atoll.core.reasons import (
-    ENDED,
-    REPLACED,
-    SUSPENDED,
-    Reason,
-)
+from atoll.core.reasons import ENDED, REPLACED, SUSPENDED, Reason
 from atoll.core.states import AWAY, LEFT
 
 

@@ -111,6 +111,7 @@ def send_refusal(
     reason: Reason,
     final: bool = True,
 ) -> None:
+    """Send a process the message from `refusal_for`."""
     out.add(fx.Send(refusal_for(state, name, process, incarnation, reason, final), reason))
 
 

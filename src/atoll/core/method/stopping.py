@@ -23,11 +23,7 @@ from atoll.core.method.phases import Phases
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
 from atoll.core.method.state import LOST
-from atoll.core.reasons import (
-    STALLED,
-    SUSPENDED,
-    Reason,
-)
+from atoll.core.reasons import STALLED, SUSPENDED, Reason
 from atoll.core.states import INITIAL, LEFT, TRAINING, Stop
 
 WAS_STOPPED = "it was stopped, and has said why"

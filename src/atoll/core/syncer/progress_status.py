@@ -18,12 +18,7 @@ from typing import TypedDict
 
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.state import SyncerState
-from atoll.core.workload import (
-    batch_check,
-    ledger,
-    progress,
-    share_status,
-)
+from atoll.core.workload import batch_check, ledger, progress, share_status
 
 
 class ProgressStatus(TypedDict, total=False):
@@ -55,6 +50,7 @@ class ProgressStatus(TypedDict, total=False):
 
 
 def progress_status(state: SyncerState, run: RunSettings, count: ledger.Count) -> ProgressStatus:
+    """The run's progress, as plain values that can be encoded as JSON."""
     skipped = state.workload.length.skipped(run)
     length = skipped + count.whole.due + count.unseen_due
     # The merged steps may exceed the run's length. But with several datasets, a surplus of one must

@@ -21,10 +21,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, INITIAL, TRAINING
 from atoll.core.syncer.state import SyncerState
 from atoll.core.wording import enumerated
-from atoll.core.workload import (
-    shares,
-    verdict,
-)
+from atoll.core.workload import shares, verdict
 
 
 def pause_or_wait(
