@@ -129,7 +129,8 @@ class AtollCallback(TrainerCallback):
     ) -> Any:
         """Describe the job to the run and divide the accumulation, before the Trainer's loop.
 
-        This runs in place of `Trainer.set_initial_training_values`, and returns its result.
+        This runs in place of `Trainer.set_initial_training_values`, and returns the same tuple,
+        changed so that the loop never ends by itself.
         """
         self._undo.close()  # the Trainer tries again if it has run out of memory
         check_names(trainer)
