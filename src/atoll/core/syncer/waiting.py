@@ -119,7 +119,7 @@ def _why_idle(
         tuple(names),
         left_s,
         is_merging_paused=state.workload.merging_paused_since_s != NEVER,
-        can_remove=names[0] in state.workload.sites and shares.are_in_force(state.workload, run),
+        can_remove=names[0] in state.workload.sites and shares.is_non_iid(state.workload, run),
     )
 
 

@@ -73,7 +73,7 @@ def decide_departure(
     """
     has_loop_ended = said_goodbye and member.report.is_done
     # Non-IID data is still needed, even after its site's loop has ended.
-    has_share = shares.are_in_force(state, run) and member.name in state.sites
+    has_share = shares.is_non_iid(state, run) and member.name in state.sites
     is_missed = not has_loop_ended or (has_share and state.view.phase == TRAINING)
     replacement = "" if said_goodbye else _replacement_of(state, member, since_s)
     if replacement:

@@ -57,7 +57,9 @@ def _mean_step_size(state: WorkloadState, run: RunSettings) -> float:
     return math.fsum(step_sizes) / max(1, len(step_sizes))
 
 
-def remarks(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+def short_run_warnings(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> list[str]:
     """For the summary of a complete run: what to expect of its model, if it was short."""
     extent = _so_far(state, settings, run)
     if state.view.outcome != "complete" or not is_short(extent):

@@ -219,7 +219,7 @@ def finish_join(
     is_expected = (
         before.is_new_site and not life.in_place_of and arrivals.num_joined(state) <= settings.M
     )
-    if is_expected and shares.are_in_force(state, run):
+    if is_expected and shares.is_non_iid(state, run):
         merges.make_up_for_shares(state, settings, run, state.non_iid_why, out)
     if before.is_new_process and state.view.phase not in (ENDED, SUSPENDED):
         loop_seats.seat_new_loop(state, settings, run, member, out)

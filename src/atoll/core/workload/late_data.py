@@ -22,7 +22,12 @@ import math
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import TRAINING
 from atoll.core.workload import arrivals
-from atoll.core.workload.shares import data_key, expected_sites, may_be_non_iid, shares_among
+from atoll.core.workload.shares import (
+    data_key,
+    expected_sites,
+    is_watching_for_non_iid,
+    shares_among,
+)
 from atoll.core.workload.state import WorkloadState
 
 REVEALING_STEPS = 8
@@ -54,7 +59,7 @@ def is_second_half_reserved(
 def _is_data_awaited(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> bool:
     """Whether some expected site's data is unknown, and may differ from the others'."""
     known = sites_with_known_data(state, settings, run)
-    is_undecided = may_be_non_iid(state, run)
+    is_undecided = is_watching_for_non_iid(state, run)
     if is_undecided and _looks_iid(state, known):
         return False
     if arrivals.num_to_come(state, settings.M):  # some of the M expected sites haven't joined
@@ -72,7 +77,7 @@ def sites_with_known_data(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings
 ) -> list[str]:
     """The sites that have taken enough steps for their losses to reveal non-IID data."""
-    step_size: float = state.length.step_work(0)  # the samples in the largest step
+    step_size: float = state.length.largest_step_work
     if run.unit == "tokens":
         members = state.view.roster.everybody()
         step_size = max([1.0, *(member.tokens / member.step for member in members if member.step)])

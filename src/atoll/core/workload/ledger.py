@@ -253,7 +253,7 @@ def is_enough(
         return False
     stopped = {number for number, seat in taken.items() if _has_stopped_early(state, run, seat)}
     # With non-IID data, the other sites can't train on without the data of a site that stopped.
-    if stopped and shares.are_in_force(state, run):
+    if stopped and shares.is_non_iid(state, run):
         return True
 
     def has_enough(amounts: Amounts) -> bool:

@@ -116,8 +116,13 @@ class Length:
         given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.config_step_size)
         return given or self.work_in_configs
 
+    @property
+    def largest_step_work(self) -> int:
+        """The work in the largest step of a founder."""
+        return self.step_size or 1
+
     def step_work(self, step_size: int) -> int:
-        """The work in a step of `step_size` samples. For 0, that of the largest step."""
+        """The work in a step of `step_size` samples. An unknown size (0) counts as the largest."""
         if not self.step_size:  # the length counts steps
             return 1
         return step_size or self.step_size
@@ -165,14 +170,14 @@ class Length:
         self.data_rule = self.rule_with(data)
         if role == FOLLOWS:
             if self.data_rule != old_rule:
-                self._compute_from_plans()
+                self.recount()
             return
         plan = plan or Plan()
         self.plans[name] = self._with_old_step_size(name, plan) if role == EDITS else plan
         if role == FOUNDS:
             self._add_founder(name, plan, now_s)
         else:
-            self._compute_from_plans()
+            self.recount()
 
     def _add_founder(self, name: str, plan: Plan, now_s: float) -> None:
         """Let a founder, whose plan is already in `plans`, set the step sizes and the length."""
@@ -185,13 +190,9 @@ class Length:
             self.step_size = max(each.step_size for each in assignments) or self.step_size
             undivided = (each.step_size * each.division for each in assignments)
             self.config_step_size = max(1, self.step_size, *undivided)
-        self._compute_from_plans()
+        self.recount()
         # `work_in_checkpoint` depends on the length, which may just have changed.
         self.begin_with(plan if is_first else self.checkpoint_plan)
-
-    def recount(self) -> None:
-        """Compute the length again, for an old snapshot that lacks some of the fields."""
-        self._compute_from_plans()
 
     def begin_with(self, plan: Plan) -> None:
         """Note that the run begins with the weights and checkpoint of a site with this plan."""
@@ -224,7 +225,7 @@ class Length:
         # With a batch that is divided by 4, one step of the config is 4 steps at the site.
         return replace(plan, assignment=replace(old, steps=plan.job.steps * old.division))
 
-    def _compute_from_plans(self) -> None:
+    def recount(self) -> None:
         """Compute the length from `plans`. Plain loops only count if no trainer gives one."""
         loops = {name: plan for name, plan in self.plans.items() if plan.job.ends_itself}
         trainers = {

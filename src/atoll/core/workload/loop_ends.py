@@ -78,7 +78,7 @@ def record_end(
         is_early = _has_stopped_early(seat.plan, steps) and not is_paused
         end = LoopEnd(work=0.0, position=0, is_early=is_early, is_confirmed=True)
     fields = {"learner": name, "end": json.dumps(asdict(end))}
-    if shares.are_in_force(state, run):  # its data is non-IID, so no other site can stand in
+    if shares.is_non_iid(state, run):  # no other site can stand in for its data
         fields["is_needed"] = "yes"
     out.record("finished", fields, Reason("finished", f"{name}'s loop has ended"), wait=False)
 

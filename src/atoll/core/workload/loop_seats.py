@@ -42,10 +42,8 @@ from atoll.core.workload.loops import (
     left_in,
     open_seats,
     owes_work,
-    seat_of,
     whole_loops,
 )
-from atoll.core.workload.seats import Seat
 from atoll.core.workload.state import WorkloadState
 
 FIRST_STEPS = 12
@@ -69,7 +67,7 @@ def seat_new_loop(
     # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
     is_first_loop = state.loops.last_on_time_s == -NEVER
     extends_start = runs_to_own_end and (is_first_loop or _is_run_starting(state, run))
-    seat, num_fragments = state.seats.taken.get(number, Seat()), settings.P
+    seat, num_fragments = state.seats.numbered(number), settings.P
     # A sliced loop continues at a sample position. Any other loop adds to the seat's merged work.
     prior_work = (
         seat.resume_position(num_fragments) if kind_of(state, run) == "sliced" else seat.merged_work
@@ -93,7 +91,7 @@ def _can_be_whole(
     number: int,
 ) -> bool:
     """Whether a loop that starts now in seat `number` is needed from its first step to its last."""
-    seat = state.seats.taken.get(number, Seat())
+    seat = state.seats.numbered(number)
     if (
         seat.merged_work or seat.end is not None
     ):  # an earlier loop has done some of this seat's work
@@ -121,10 +119,10 @@ def update(
         if member.state == AWAY or _has_work_in_seat(state, settings, run, member):
             continue
         if free := free_seats(state, settings, run, member):
-            prior_work = seat_of(state, member).work_before_loop
+            prior_work = state.seat_of(member).work_before_loop
             _record_seat(state, member, free[0], prior_work, out, runs_to_own_end=False)
     if oldest := _loop_to_make_whole(state, run):
-        number, prior_work = state.sites[oldest.name].seat, seat_of(state, oldest).work_before_loop
+        number, prior_work = state.sites[oldest.name].seat, state.seat_of(oldest).work_before_loop
         _record_seat(state, oldest, number, prior_work, out, runs_to_own_end=True)
     if is_sliced:
         reserved = _reserved_seats(state, settings, run)
@@ -138,7 +136,7 @@ def _has_work_in_seat(
 ) -> bool:
     """Whether a loop has to stay in its seat: it is whole, or the seat still owes work."""
     number = state.sites[member.name].seat
-    return seat_of(state, member).runs_to_own_end or bool(left_in(state, settings, run, number))
+    return state.seat_of(member).runs_to_own_end or bool(left_in(state, settings, run, number))
 
 
 def _record_seat(
@@ -175,7 +173,7 @@ def free_seats(
         return []
     found = []
     for number in open_seats(state, settings, run):
-        seat = state.seats.taken.get(number, Seat())
+        seat = state.seats.numbered(number)
         has_data = kind != "own" or dataset.id == seat.plan.dataset.id
         # Its loop has ended early. If its command then succeeds, the seat owes nothing more.
         may_finish = seat.end is not None and not seat.end.is_final
@@ -197,7 +195,7 @@ def _loop_to_make_whole(state: WorkloadState, run: RunSettings) -> MemberView | 
 
 def _began_midway(state: WorkloadState, member: MemberView) -> bool:
     """Whether some of the seat's work was already done when this loop began, as after a restart."""
-    return bool(seat_of(state, member).work_before_loop)
+    return bool(state.seat_of(member).work_before_loop)
 
 
 def _reserved_seats(

@@ -96,7 +96,7 @@ def is_length_as_planned(state: WorkloadState) -> bool:
 
 def _has_overrun(state: WorkloadState, member: MemberView) -> bool:
     """Whether a running loop is clearly past its planned steps: by one step, and about 5%."""
-    planned_steps = seat_of(state, member).plan.job.total_steps
+    planned_steps = state.seat_of(member).plan.job.total_steps
     return ENOUGH * (member.own_steps - 1) > planned_steps
 
 
@@ -109,7 +109,7 @@ def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
 def share_of_leader(state: WorkloadState) -> float | None:
     """How far the furthest whole loop has come, from 0 to 1; None if no whole loop is running."""
     shares = [
-        member.own_steps / max(1, seat_of(state, member).plan.job.total_steps)
+        member.own_steps / max(1, state.seat_of(member).plan.job.total_steps)
         for member in whole_loops(state)
     ]
     return min(1.0, max(shares)) if shares else None
@@ -119,7 +119,7 @@ def due_of(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
 ) -> float:
     """All the work that seat `number` has to do, as if on whole batches; 0 while unknown."""
-    seat, kind = _seat_numbered(state, number), kind_of(state, run)
+    seat, kind = state.seats.numbered(number), kind_of(state, run)
     if _is_surplus_seat(kind, number, settings):
         return 0.0
     if is_length_as_planned(state):
@@ -169,7 +169,7 @@ def planned_work(state: WorkloadState, seat: Seat) -> int:
 
 def trained_in(state: WorkloadState, number: int) -> float:
     """The work of seat `number` that is in the model, or is expected to be merged."""
-    seat = _seat_numbered(state, number)
+    seat = state.seats.numbered(number)
     member = state.view.roster.members.get(seat.site)
     return seat.merged_work + (state.life_of(member).unmerged_work if member else 0.0)
 
@@ -201,7 +201,7 @@ def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: in
     """The samples in a seat's slices, from where it is until the loops' end."""
     end = last_position(state)
     if end == math.inf and (running := whole_loops(state)):
-        round_samples = settings.H * state.length.step_work(0)  # H of the largest steps
+        round_samples = settings.H * state.length.largest_step_work
         end = _furthest_position(state, running) + round_samples
     return slices.work_left(state, number, end)
 
@@ -220,10 +220,10 @@ def _round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) 
     """The work that seat `number` would have if it were a round (H steps) ahead of the furthest
     whole loop; infinite if no whole loop is running.
     """
-    seat = _seat_numbered(state, number)
+    seat = state.seats.numbered(number)
     amounts = []
     for member in whole_loops(state):
-        other = seat_of(state, member)
+        other = state.seat_of(member)
         prior_work = other.work_before_loop
         step_work = state.length.step_work_of(state.plan_of(member))
         work = prior_work + (member.own_steps + settings.H) * step_work
@@ -271,13 +271,3 @@ def whole_loops(state: WorkloadState) -> list[MemberView]:
     """The sites that are running a whole loop, including those that are briefly away."""
     seats = (seat for seat in state.seats.taken.values() if seat.runs_to_own_end)
     return [member for seat in seats if (member := state.view.roster.present(seat.site))]
-
-
-def seat_of(state: WorkloadState, member: MemberView) -> Seat:
-    """The member's seat, or an empty seat if it has none."""
-    return state.seats.of(member.name) or Seat()
-
-
-def _seat_numbered(state: WorkloadState, number: int) -> Seat:
-    """Seat `number`, or an empty seat if no site has had it yet."""
-    return state.seats.taken.get(number, Seat())

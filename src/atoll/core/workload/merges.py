@@ -110,7 +110,7 @@ def watch(
     out: Recorder,
 ) -> None:
     """Look for signs of non-IID data, and note since when merging has been paused."""
-    if shares.may_be_non_iid(state, run) and (sign := _look_for_sign(state, run, cosines)):
+    if shares.is_watching_for_non_iid(state, run) and (sign := _look_for_sign(state, run, cosines)):
         make_up_for_shares(state, settings, run, sign, out)
         out.note("non-iid", share_status.describe_weighting(state, run))
     is_paused = not any(term.counts for term in merge.terms if not term.is_guest)

@@ -101,6 +101,10 @@ class Seats:
         """The seat that a site has, or had last, unless another site has got it since."""
         return next((seat for seat in self.taken.values() if seat.site == name), None)
 
+    def numbered(self, number: int) -> Seat:
+        """Seat `number`, or an empty seat if no site has had it yet."""
+        return self.taken.get(number, Seat())
+
     def vacate(self, name: str) -> None:
         """Free the seat of a site that is no longer expected."""
         self.forget_unconfirmed_end(name)

@@ -16,10 +16,10 @@ from atoll.core.states import TRAINING
 from atoll.core.wording import enumerated
 from atoll.core.workload.iid import RECENT, mean_of
 from atoll.core.workload.shares import (
-    are_in_force,
     data_key,
     data_keys,
     expected_sites,
+    is_non_iid,
     shares_of,
     sites_with_shares,
     speeds_by_data,
@@ -42,8 +42,7 @@ def share_counted(state: WorkloadState) -> float:
 
 def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
     """A sentence that says whether work is weighted by shares or by tokens, and why."""
-    is_non_iid = are_in_force(state, run)
-    if is_non_iid:
+    if is_non_iid(state, run):
         why = "as set in the run file"
         if run.distribution == "auto":
             why = f'{state.non_iid_why} ([run] data = "iid" overrules this)'
@@ -83,7 +82,7 @@ def left_s(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
     times_s = _step_times_s(state, settings, run)
     if not times_s or run.unit != "steps":
         return None
-    work_per_step = state.length.step_work(0)  # 0 stands for the run's largest step
+    work_per_step = state.length.largest_step_work
     steps_left = max(0, state.length.total(run) - state.trained_work) / work_per_step
     return steps_left * max(times_s.values())
 
@@ -120,7 +119,7 @@ def bad_fit_warning(state: WorkloadState, run: RunSettings) -> str:
     low, high = losses[best], losses[worst]
     if high < max(BAD_FIT_FACTOR * low, low + BAD_FIT_GAP):
         return ""
-    fix = "train for longer" if are_in_force(state, run) else 'set [run] data = "non-iid"'
+    fix = "train for longer" if is_non_iid(state, run) else 'set [run] data = "non-iid"'
     return (
         f"the data of {worst} may not be learned: its loss is {high:.2g}, but {low:.2g} at {best}. "
         f"Check the model on that data, and if it is weak, {fix}"

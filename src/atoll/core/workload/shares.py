@@ -68,19 +68,19 @@ def data_key(name: str, site: TrustedSite, run: RunSettings) -> str:
     return f"#{site.fingerprint}" if site.fingerprint and name not in run.shares else name
 
 
-def may_be_non_iid(state: WorkloadState, run: RunSettings) -> bool:
+def is_watching_for_non_iid(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the syncer is still watching for signs of non-IID data, and has seen none."""
     return run.distribution == "auto" and not state.non_iid_why
 
 
-def are_in_force(state: WorkloadState, run: RunSettings) -> bool:
+def is_non_iid(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the data is known to be non-IID. Then a site keeps its share while it is missing."""
     return run.distribution == "non-iid" or (run.distribution == "auto" and bool(state.non_iid_why))
 
 
 def sites_with_shares(state: WorkloadState, run: RunSettings) -> dict[str, TrustedSite]:
     """The sites whose work is weighted by shares now. Empty if work is weighted by tokens."""
-    if are_in_force(state, run):
+    if is_non_iid(state, run):
         return expected_sites(state)
     # A length in epochs asks for each dataset to be read that often, which also needs shares. But
     # the datasets may be shards of one corpus, so merging isn't paused for an absent site: only
@@ -92,9 +92,8 @@ def sites_with_shares(state: WorkloadState, run: RunSettings) -> dict[str, Trust
     }
     counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
     datasets = {site.plan.dataset.id for site in sites.values() if site.plan}
-    length_has_several_datasets = state.length.has_several_datasets
-    has_own_data = length_has_several_datasets and len(datasets) > 1
-    return sites if may_be_non_iid(state, run) and counts_epochs and has_own_data else {}
+    adds_up_epochs = counts_epochs and state.length.has_several_datasets and len(datasets) > 1
+    return sites if adds_up_epochs and is_watching_for_non_iid(state, run) else {}
 
 
 def _is_work_arriving(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
@@ -241,8 +240,7 @@ def absent_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
 
 def _relative_step_size(state: WorkloadState, name: str) -> float:
     """The samples in a site's step, relative to the largest step of the run's first sites."""
-    largest_step_size = state.length.step_work(0)  # 0 stands for that step
-    return state.length.step_work(state.sites[name].step_size) / largest_step_size
+    return state.length.step_work(state.sites[name].step_size) / state.length.largest_step_work
 
 
 # ---------------------------------------------------------------- 4. what a counted step weighs
@@ -262,7 +260,7 @@ def _loss_boosts(
         for name, site in expected_sites(state).items()
     }
     are_known = all(0 < losses.get(data, 0) < math.inf for data in shares)
-    if run.shares or not (are_known and are_in_force(state, run)):
+    if run.shares or not (are_known and is_non_iid(state, run)):
         return dict.fromkeys(shares, 1.0)
     highest = max(losses.values())
     boosts = {data: max(1 / MOST_BOOST, (losses[data] / highest) ** 2) for data in shares}

@@ -36,7 +36,7 @@ from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM
 from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.length import Length
-from atoll.core.workload.seats import Seats
+from atoll.core.workload.seats import Seat, Seats
 
 
 class Reached(NamedTuple):
@@ -226,7 +226,7 @@ class WorkloadState(_WithView):
     non_iid_why: str = ""
     """The sign that the data is non-IID; empty if there has been none."""
     merging_paused_since_s: float = NEVER
-    """Merging is paused while some site's data is too far behind."""
+    """When the present pause began, see `is_merging_paused`."""
 
     # ---- The learning rate and the outer optimizer (`learning_rate.py`)
     first_training_kind: str = ""
@@ -252,6 +252,10 @@ class WorkloadState(_WithView):
         """A member's plan, or an empty one if it has stated no job."""
         return self.lives[member.name].plan or NO_PLAN
 
+    def seat_of(self, member: MemberView) -> Seat:
+        """A member's seat, or an empty seat if it has none."""
+        return self.seats.of(member.name) or Seat()
+
     def step_work_of(self, member: MemberView) -> float:
         """The work in a site's next step, given its slice. Not for a length in tokens."""
         life = self.life_of(member)
@@ -271,6 +275,11 @@ class WorkloadState(_WithView):
     def is_in_first_half(self) -> bool:
         """Whether at most half of the run is trained. True if its length is unknown."""
         return self.fraction_trained <= 0.5
+
+    @property
+    def is_merging_paused(self) -> bool:
+        """Whether merges count no work, because some non-IID data is far behind or absent."""
+        return self.merging_paused_since_s != NEVER
 
     @property
     def trains_new_model(self) -> bool:

@@ -39,7 +39,7 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     has_loop_ended = any(seat.end for seat in state.seats.taken.values())
     # Merging is paused while non-IID data is absent. A *resting* site has trained all that its data
     # needs. In both cases, and after a loop has ended, some sites are waiting for others.
-    is_paused = _is_merging_held(state) and bool(shares.absent_sites(state, settings, run))
+    is_paused = state.is_merging_paused and bool(shares.absent_sites(state, settings, run))
     is_any_resting = any(state.view.roster.present(name) for name in state.resting)
     is_any_waiting = has_loop_ended or is_paused or is_any_resting
     # The sites that could add to the model, though perhaps only once their links are back.
@@ -73,16 +73,11 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     return Stop("site_missing", f"it has waited {waited} for {enumerated(awaited)}")
 
 
-def _is_merging_held(state: WorkloadState) -> bool:
-    """Whether merges are held up, because some non-IID data is too far behind or is absent."""
-    return state.merging_paused_since_s != NEVER
-
-
 def awaited_now(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """The sites that the others are waiting for, while none adds to the model."""
     if state.idle_since_s == NEVER:
         return []
-    return _awaited(state, settings, run, is_paused=_is_merging_held(state))
+    return _awaited(state, settings, run, is_paused=state.is_merging_paused)
 
 
 def _awaited(

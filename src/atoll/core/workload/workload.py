@@ -124,10 +124,10 @@ class JobWorkload:
         return self.length() / work_per_s if work_per_s and self.length() else math.inf
 
     def needs_every_site(self) -> bool:
-        return shares.are_in_force(self.state, self.run)
+        return shares.is_non_iid(self.state, self.run)
 
     def is_merging_paused(self) -> bool:
-        return self.state.merging_paused_since_s != NEVER
+        return self.state.is_merging_paused
 
     def expects_a_site_back(self) -> bool:
         return absences.expects_a_site_back(self.state, self.run)
@@ -171,7 +171,7 @@ class JobWorkload:
             site.timed_duration_s += num_steps * report.step_s
         if "loss" in report.metrics:
             site.losses.add(report.metrics["loss"])
-            if shares.may_be_non_iid(state, self.run):
+            if shares.is_watching_for_non_iid(state, self.run):
                 # A loss that stays above the other sites' is a sign of non-IID data.
                 site.non_iid_signs.add_loss(report.metrics["loss"], state.lowest_loss)
 
