@@ -16,7 +16,7 @@ from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings, SettingsError
 from atoll.core.syncer.status import CoreStatus
-from atoll.core.workload.ledger import Amounts, Count
+from atoll.core.workload.amounts import Amounts, Count
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 

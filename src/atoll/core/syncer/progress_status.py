@@ -1,6 +1,6 @@
 """The part of a run's status that says how far it has come: in tokens, in steps and as fractions.
 
-The numbers come from a `ledger.Count`, whose amounts are in the unit of the run's length, usually
+The numbers come from a `Count`, whose amounts are in the unit of the run's length, usually
 samples:
 
     whole.due       how much has to be trained
@@ -18,13 +18,14 @@ from typing import TypedDict
 
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.state import SyncerState
-from atoll.core.workload import batch_check, ledger, progress, share_status
+from atoll.core.workload import batch_check, progress, share_status
+from atoll.core.workload.amounts import Count, LengthKind
 
 
 class ProgressStatus(TypedDict, total=False):
     """The keys of `CoreStatus` that describe the run's progress."""
 
-    length: ledger.LengthKind
+    length: LengthKind
     """How well the run's length is known. If it is unknown, the shares of it below mean nothing."""
     trained: int
     """The tokens that the sites have trained."""
@@ -49,7 +50,7 @@ class ProgressStatus(TypedDict, total=False):
     """The fraction that a run which continues this one may skip (`RunSettings.done_before`)."""
 
 
-def progress_status(state: SyncerState, run: RunSettings, count: ledger.Count) -> ProgressStatus:
+def progress_status(state: SyncerState, run: RunSettings, count: Count) -> ProgressStatus:
     """The run's progress, as plain values that can be encoded as JSON."""
     skipped = state.workload.length.skipped(run)
     length = skipped + count.whole.due + count.unseen_due
@@ -84,7 +85,7 @@ def _in_steps(state: SyncerState, run: RunSettings, amount: float) -> int:
     return 0 if run.budget_tokens else state.workload.length.in_config_steps(round(amount), run)
 
 
-def _final_tokens(state: SyncerState, run: RunSettings, count: ledger.Count) -> int:
+def _final_tokens(state: SyncerState, run: RunSettings, count: Count) -> int:
     """Estimate how many tokens will be merged when the run ends.
 
     This is extrapolated if the run's length counts steps, or if guests add work on top of it.
@@ -97,7 +98,7 @@ def _final_tokens(state: SyncerState, run: RunSettings, count: ledger.Count) -> 
     return round(count.whole.due * state.tokens_in_model / count.whole.merged)
 
 
-def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> float:
+def _share_done(state: SyncerState, run: RunSettings, count: Count) -> float:
     """The fraction of this run that a later run, which continues it, may skip.
 
     The later run skips that fraction of every dataset, so the dataset that is furthest behind

@@ -32,6 +32,7 @@ from atoll.core.workload import (
     share_status,
     shares,
 )
+from atoll.core.workload.amounts import Count
 from atoll.core.workload.changes import SiteChanges, lines_of
 from atoll.core.workload.orders import progress_for
 
@@ -181,7 +182,7 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     return lines_of(sites)
 
 
-def _is_work_divided(state: SyncerState, run: RunSettings, count: ledger.Count) -> bool:
+def _is_work_divided(state: SyncerState, run: RunSettings, count: Count) -> bool:
     """Whether the run's length is known, and no work may have been done twice or at two sites."""
     is_repeated = state.workload.loops.have_overlapped or state.workload.loops.have_begun_again
     kind = loops.kind_of(state.workload, run)

@@ -36,6 +36,7 @@ from atoll.core.method.interface import MemberView
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, INITIAL, TRAINING
 from atoll.core.workload import late_data, ledger, loop_orders, loops
+from atoll.core.workload.amounts import Count
 from atoll.core.workload.state import WorkloadState
 
 
@@ -77,11 +78,11 @@ def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
         state.resting = [] if count.is_trained else _trained_sites(state, count)
 
 
-def _trained_sites(state: WorkloadState, count: ledger.Count) -> list[str]:
+def _trained_sites(state: WorkloadState, count: Count) -> list[str]:
     """The sites that have nothing left to train, while other sites' datasets aren't done."""
     if not count.is_pool_trained:  # the pool is the work that any site may do
         return []
-    unfinished = [dataset for dataset in count.datasets if not ledger.is_trained(dataset)]
+    unfinished = [dataset for dataset in count.datasets if not dataset.is_trained]
     needed_seats = {number for dataset in unfinished for number in dataset.seats}
     seats = sorted(state.seats.taken.items())  # a seat is a site's number in the run
     return [seat.site for number, seat in seats if seat.site and number not in needed_seats]
@@ -94,15 +95,13 @@ def must_stop(state: WorkloadState, member: MemberView) -> bool:
     return state.view.phase == FINISHING
 
 
-def fraction_of_run(
-    amount: float, count: ledger.Count, state: WorkloadState, run: RunSettings
-) -> float:
+def fraction_of_run(amount: float, count: Count, state: WorkloadState, run: RunSettings) -> float:
     """An amount of work as a fraction of the run, including what was trained before a resume."""
     skipped, length = state.length.skipped(run), count.whole.due
     return min(1.0, max(0.0, skipped + amount) / (skipped + length)) if length else 0.0
 
 
-def fraction_to_show(state: WorkloadState, run: RunSettings, count: ledger.Count) -> float:
+def fraction_to_show(state: WorkloadState, run: RunSettings, count: Count) -> float:
     """The progress that users see, from 0 to 1. It leaves out the steps that are under way."""
     skipped = state.length.skipped(run)
     length = count.whole.due + count.unseen_due  # with the data of sites that have yet to join

@@ -33,6 +33,7 @@ from atoll.core.method.interface import MemberView, RunView
 from atoll.core.plans import NO_PLAN, Plan, difference
 from atoll.core.quality import UNKNOWN, Extent
 from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM
+from atoll.core.settings import RunSettings
 from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.length import Length
@@ -265,6 +266,10 @@ class WorkloadState(_WithView):
         """Whether a member gets leases. Guests don't: they could leave samples unread."""
         is_guest = member.name in self.view.guests
         return not is_guest and self.leases.is_for(self.life_of(member).plan)
+
+    def do_commands_declare_own_data(self, run: RunSettings) -> bool:
+        """Whether the sites' commands name different data, and the run file leaves it to them."""
+        return self.lists_own_data and run.data_rule == "auto"
 
     def forget(self, member: MemberView) -> None:
         """Remove a life that is over, and free its data."""

@@ -2,7 +2,7 @@
 
 Ending takes two steps. `why_stop` gives a cause for beginning to end. The syncer then merges the
 remaining work, and `judge` picks the outcome by whether enough of the run's length is merged
-(`ledger.py`):
+(`is_enough`):
 
     cause          meaning                         enough is merged   otherwise
     trained        all is trained                  complete           it trains on: work was lost
@@ -21,12 +21,17 @@ users are promised.
 
 from __future__ import annotations
 
+import math
+
 from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, Ending, Stop
 from atoll.core.wording import duration, enumerated
 from atoll.core.workload import arrivals, late_data, ledger, loops, shares
+from atoll.core.workload.amounts import Amounts
+from atoll.core.workload.seats import Seat
 from atoll.core.workload.state import WorkloadState
+from atoll.core.workload.tolerance import ENOUGH
 
 ALL_TRAINED = "the run's data is trained"
 ALL_FINISHED = "the training loops have ended by themselves"
@@ -56,7 +61,7 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
         return None
 
     # 2. Nobody is training. The run ends if it is nearly all trained, or if nobody can come.
-    if not contributors and ledger.is_enough(state, settings, run, is_final=False):
+    if not contributors and is_enough(state, settings, run, is_final=False):
         return Stop("trained", ALL_FINISHED if has_loop_ended else ALL_TRAINED)
     awaited = _awaited(state, settings, run, is_paused) or [member.name for member in contributors]
     if not awaited:
@@ -115,7 +120,7 @@ def judge(
 
     `may_retry` says whether the run may go back to training.
     """
-    if ledger.is_enough(state, settings, run, is_final=True):
+    if is_enough(state, settings, run, is_final=True):
         return Ending("complete", stop.why if stop.cause in ("trained", "stopped") else ALL_TRAINED)
     match stop.cause:
         case "stopped":
@@ -139,3 +144,47 @@ def judge(
             return Ending("suspended", f"{stop.why}. {fix}")
         case "stalled":
             return Ending("suspended", stop.why)
+
+
+def is_enough(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, *, is_final: bool
+) -> bool:
+    """Whether the run has `ENOUGH` (95%) of all that is due, or its trainers stopped early.
+
+    If `is_final`, only merged work counts. Otherwise work that is expected to be merged counts too.
+    """
+    counted, taken = ledger.count(state, settings, run), state.seats.taken
+    if counted.unseen:
+        return False
+    stopped = {number for number, seat in taken.items() if _has_stopped_early(state, run, seat)}
+    # With non-IID data, the other sites can't train on without the data of a site that stopped.
+    if stopped and shares.is_non_iid(state, run):
+        return True
+
+    def has_enough(amounts: Amounts) -> bool:
+        work = amounts.merged if is_final else amounts.trained
+        # Forgive one step per seat: its last step may be lost, or may not fit into the length.
+        numbers = amounts.seats or tuple(taken)
+        forgiven = math.fsum(_step_size_of(state, run, taken[number]) for number in numbers)
+        return min(work, amounts.due) > 0 and work + forgiven >= ENOUGH * amounts.due
+
+    # One machine would have stopped early too. So a trainer that did excuses its own dataset and
+    # the total, but not the other datasets.
+    required = [dataset for dataset in counted.datasets if stopped.isdisjoint(dataset.seats)]
+    if not stopped:
+        required.append(counted.whole)
+    return all(map(has_enough, required))
+
+
+def _step_size_of(state: WorkloadState, run: RunSettings, seat: Seat) -> float:
+    """The work in one step of this seat, in the length's unit."""
+    return (
+        state.length.step_work_of(seat.plan)
+        if run.unit == "steps"
+        else state.view.usual_step.tokens
+    )
+
+
+def _has_stopped_early(state: WorkloadState, run: RunSettings, seat: Seat) -> bool:
+    """Whether the seat's trainer stopped early. A plain loop's early end changes what is due."""
+    return seat.end is not None and seat.end.is_early and not state.length.loops_end_the_run(run)
