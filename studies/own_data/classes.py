@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 import atoll
-from atoll.core.workload import shares
+from atoll.core.workload import share_weights
 from harness import parser_of, write_results
 from own_data.cases import Cell
 from own_data.tasks import Classifier, Mlp
@@ -110,7 +110,7 @@ def results_of(row: Row) -> dict[str, list[Result]]:
         with_wrong_labels(task, split.rows(task, split.num_sites - 1))
     seeds = range(NUM_SEEDS)
     scores = [task.task().alone(seed, 1).score for seed in seeds]
-    with patch.object(shares, "MOST_BOOST", 1.0):
+    with patch.object(share_weights, "MOST_BOOST", 1.0):
         by_size = [together(task, row, split, seed) for seed in seeds]
     return {
         "one machine": [{"all": round(score, 1)} for score in scores],

@@ -16,7 +16,7 @@ from atoll.core.events import Merged
 from atoll.core.learner import install_rule, ledger
 from atoll.core.method import intake, rounds, schedule
 from atoll.core.reasons import Reason
-from atoll.core.workload import shares
+from atoll.core.workload import share_weights
 from atoll.simulator import syncer_node
 from swarm import (
     FIRST_WITH_FEWER_BITS,
@@ -185,11 +185,11 @@ def test_deliberate_bug_is_found(plant: Plant, word: str, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_data_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    weigh = shares.weigh
+    weigh = share_weights.weigh
 
     def forgetful(*arguments: Any) -> Any:
         weighed = weigh(*arguments)
         return weighed._replace(leads=tuple((data, 0.0) for data, _ in weighed.leads))
 
-    monkeypatch.setattr(shares, "weigh", forgetful)
+    monkeypatch.setattr(share_weights, "weigh", forgetful)
     assert any("ran ahead" in run_seed(seed, faults_s=120.0).failure for seed in WITH_SHARES)

@@ -2,7 +2,7 @@
 
 A plain training loop runs to its own end, so Atoll can't shorten it. Instead, all sites draw the
 same batches, and each trains on a *slice* of every batch. The syncer chooses the slices
-(`workload/slices.py`), and each site cuts its batches (`workload/slicer.py`).
+(`workload/reslicing.py`), and each site cuts its batches (`workload/slicer.py`).
 """
 
 from __future__ import annotations

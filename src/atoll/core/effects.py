@@ -97,7 +97,7 @@ class MergeTerm:
     """Whether it comes from a guest, a learner that isn't trusted."""
     counts: float = 1.0
     """The fraction of its steps that counts. It is below 1 if each dataset has a fixed share of the
-    model, and this site is ahead (`workload/shares.py`). `scale` already includes this factor."""
+    model, and this site is ahead (`workload/share_weights.py`). `scale` includes this factor."""
     credit: Credit | None = None
     """What it adds to the run's progress; None for a guest's work."""
 

@@ -34,7 +34,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
-from atoll.core.workload import extent, loop_orders, loops, shares, slices
+from atoll.core.workload import extent, loop_orders, loops, share_weights, shares, slices
 from atoll.core.workload.state import WorkloadState
 
 MOST_SITES = 8
@@ -136,7 +136,7 @@ def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
 def _effective_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
     """M: the number of equal sites that would average their work as much. Guests don't count."""
     if shares.sites_with_shares(state, run):  # merges weight the datasets' shares, and not tokens
-        return 1 / shares.step_weight(state, settings, run)
+        return 1 / share_weights.step_weight(state, settings, run)
     # A site that is evaluating still counts. A site that can't keep up with its downloads doesn't.
     members = [
         member

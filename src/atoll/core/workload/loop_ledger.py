@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.workload import arrivals, loops
+from atoll.core.workload import arrivals, loop_lengths, loops
 from atoll.core.workload.amounts import Amounts, Count, LengthKind, amounts_of_seats, is_seat_wanted
 from atoll.core.workload.state import WorkloadState
 
@@ -50,6 +50,6 @@ def count(
     # Each site that has yet to join adds an average loop, unless its part is already counted.
     unseen_due = 0.0 if kind == "marked" else len(unseen) * whole.due / max(1, len(datasets))
     length: LengthKind = "estimated" if unseen_due else "known"
-    if not loops.is_length_as_planned(state):
+    if not loop_lengths.is_length_as_planned(state):
         length = "unknown"
     return Count(whole, datasets, unseen, unseen_due, length)

@@ -25,8 +25,11 @@ from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import INITIAL, TRAINING
 from atoll.core.workload import slices
+from atoll.core.workload.loop_lengths import (
+    whole_loops,
+)
 from atoll.core.workload.loop_seats import free_seats
-from atoll.core.workload.loops import due_of, kind_of, left_in, open_seats, owes_work, whole_loops
+from atoll.core.workload.loops import due_of, kind_of, left_in, open_seats, owes_work
 from atoll.core.workload.state import WorkloadState
 
 IS_LATE = (

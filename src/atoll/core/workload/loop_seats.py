@@ -33,17 +33,14 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
-from atoll.core.workload import arrivals, slices
-from atoll.core.workload.loops import (
+from atoll.core.workload import arrivals, reslicing, slices
+from atoll.core.workload.loop_lengths import (
     ends_of,
     is_length_as_planned,
-    kind_of,
     last_position,
-    left_in,
-    open_seats,
-    owes_work,
     whole_loops,
 )
+from atoll.core.workload.loops import kind_of, left_in, open_seats, owes_work
 from atoll.core.workload.state import WorkloadState
 
 FIRST_STEPS = 12
@@ -126,7 +123,7 @@ def update(
         _record_seat(state, oldest, number, prior_work, out, runs_to_own_end=True)
     if is_sliced:
         reserved = _reserved_seats(state, settings, run)
-        slices.divide(state, settings, members, reserved, last_position(state), out)
+        reslicing.divide(state, settings, members, reserved, last_position(state), out)
     for member in members:
         slices.note_current_slice(state, member, is_sliced=is_sliced)
 

@@ -25,7 +25,10 @@ from atoll.core.method.interface import MemberView
 from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings
 from atoll.core.workload import slices
-from atoll.core.workload.loops import kind_of, planned_work
+from atoll.core.workload.loop_lengths import (
+    planned_work,
+)
+from atoll.core.workload.loops import kind_of
 from atoll.core.workload.seats import LoopEnd, Seat
 from atoll.core.workload.state import Life, Reached, WorkloadState
 from atoll.core.workload.tolerance import ENOUGH

@@ -4,7 +4,7 @@ A merge combines several sites' pseudo-gradients, its *terms*, into a new versio
 the model. `workload.py` calls three functions for each merge:
 
 1. `credit`, before the merge: how much of the run's length each term does. For example, 24 steps
-   of 8 samples earn 192 samples, or 96 if only half of them count (`shares.py`).
+   of 8 samples earn 192 samples, or 96 if only half of them count (`share_weights.py`).
 2. `count`, once the merge is on disk: add that work to the sites and their *seats*, the numbers
    that replacement sites inherit. A restarted syncer repeats this for the merges in its log.
 3. `watch`, with the mergers' measurements: look for signs of non-IID data (`iid.py`).

@@ -35,7 +35,7 @@ from collections.abc import Sequence
 from atoll.core.method.interface import MemberView
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, INITIAL, TRAINING
-from atoll.core.workload import late_data, ledger, loop_orders, loops
+from atoll.core.workload import late_data, ledger, loop_lengths, loop_orders
 from atoll.core.workload.amounts import Count
 from atoll.core.workload.state import WorkloadState
 
@@ -110,7 +110,10 @@ def fraction_to_show(state: WorkloadState, run: RunSettings, count: Count) -> fl
     if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
     # If every loop was restarted, the run lasts until the furthest one ends, whatever is merged.
-    if state.loops.have_begun_again and (furthest := loops.share_of_leader(state)) is not None:
+    if (
+        state.loops.have_begun_again
+        and (furthest := loop_lengths.share_of_leader(state)) is not None
+    ):
         return furthest
     finished = max(count.merged, count.trained - _work_under_way(state, run))
     return min(1.0, (skipped + finished) / (skipped + length))

@@ -1,4 +1,4 @@
-"""Changes the seats when the log's records are applied. `records.py` calls these functions.
+"""Changes the seats when the log's records are applied (`records.py`, `join_records.py`).
 
 A *seat* is a numbered place in the run, which a replacement site inherits (`seats.py`). A *plain
 loop* is a script that runs to its own end. The run may still stop such a loop once its seat's work

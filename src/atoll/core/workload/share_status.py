@@ -1,8 +1,8 @@
 """Tells the user how each site's data counts in the run. `syncer/status.py` shows the results.
 
 With non-IID data, each dataset has a *share* of the run, and steps that run too far ahead of the
-slowest dataset don't *count* (`shares.py`). Users then want to know why, which site slows the run
-down, and whether the model learns every site's data. Nothing here changes the state.
+slowest dataset don't *count* (`share_weights.py`). Users then want to know why, which site slows
+the run down, and whether the model learns every site's data. Nothing here changes the state.
 """
 
 from __future__ import annotations

@@ -1,43 +1,23 @@
-"""Weights the sites' work by their data's share, and not by their speed, when the data is non-IID.
+"""Gives each dataset a *share* of the run, for when the sites' data is non-IID.
 
 Normally a merge weights each site's work by its tokens (`method/weights.py`). That is right if all
 sites read the same kind of data. But if site a has the cats, site b has the dogs, and b is six
-times slower, the model only learns cats. So each dataset gets a *share* of the run. This file
-decides four things, in this order:
+times slower, the model only learns cats. With shares, both count equally. This file decides:
 
 1. When shares apply (`sites_with_shares`): if the data is non-IID, by the run file or as detected
    in `iid.py`. They also apply if the config counts epochs over each site's own dataset.
 2. How large they are (`shares_of`): as in the run file, or else by the datasets' sizes, or else
    equal. Sites with the same dataset have one share together. Guests (untrusted sites) have none.
-3. How many of a site's steps count (`_limit_leads`): no dataset may get more than one round's steps
-   ahead of the slowest. Further steps are scaled away, and don't use up the run's length.
-4. What a counted step weighs (`step_weight`), with more weight for data that the model fits badly
-   (`_loss_boosts`).
 
-`weigh` applies all four to each merge. An example with equal shares, batches and losses, and rounds
-of H = 24 steps, in which a is already one round ahead:
-
-    steps of a, b   counted   the merge takes
-    24, 24          24, 24    1/2 of a's work + 1/2 of b's    equal speeds: the plain mean
-    24, 4           4, 4      4/24 of a's work + all of b's   b is six times slower
-    24, none        0         nothing                         b is late or away: merging is paused
-
-So the run takes as long as its slowest dataset needs. Fast sites don't wait. When they install the
-next version, they subtract all the work that they sent, including the part that didn't count.
-
-`late_data.py` makes room for data that arrives late, and `share_status.py` words the status.
+`share_weights.py` applies the shares to each merge, `late_data.py` makes room for data that arrives
+late, and `share_status.py` describes them to the user.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import NamedTuple
 
-from atoll.core.effects import MergeTerm
-from atoll.core.method.interface import FragmentView, MemberView, Weighed
+from atoll.core.method.interface import MemberView
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import BUSY, LIVE
 from atoll.core.workload import arrivals
@@ -45,13 +25,6 @@ from atoll.core.workload.state import TrustedSite, WorkloadState
 
 NOT_JOINED = ""
 """The data key for sites that the run file expects, but that haven't joined."""
-MOST_BOOST = 16.0
-"""The work with the highest loss counts at most this many times as much as other work. The limit
-exists because a high loss may also mean wrong labels.
-"""
-
-
-# ---------------------------------------------------------------- 1. when shares apply
 
 
 def expected_sites(state: WorkloadState) -> dict[str, TrustedSite]:
@@ -110,9 +83,6 @@ def data_keys(state: WorkloadState, run: RunSettings) -> dict[str, str]:
     return {name: data_key(name, site, run) for name, site in sites_with_shares(state, run).items()}
 
 
-# ---------------------------------------------------------------- 2. how large they are
-
-
 def shares_of(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings
 ) -> dict[str, float]:
@@ -139,94 +109,6 @@ def shares_among(
     return {data: size / total_size for data, size in sizes.items()}
 
 
-# ---------------------------------------------------------------- 3. which steps count
-
-
-def weigh(
-    state: WorkloadState,
-    settings: ProtocolSettings,
-    run: RunSettings,
-    fragment: FragmentView,
-    terms: Sequence[MergeTerm],
-) -> Weighed:
-    """Scale the terms of a merge (one for each pseudo-gradient) by the shares of their data.
-
-    A merge is the mean of `term.scale` times each pseudo-gradient, weighted by `term.weight`. Here
-    all weights become equal, and the scales carry the shares. The result also has the fragment's
-    new `leads`: how many steps each dataset is ahead of the slowest.
-    """
-    keys = data_keys(state, run)
-    with_share = [term for term in terms if term.learner in keys]
-    if not with_share:
-        return Weighed(tuple(terms), tuple(fragment.data_lead_steps.items()))
-    shares = shares_of(state, settings, run)
-    # Add up the steps that each dataset offers. A dataset with a third of the largest share needs
-    # a third of the steps to keep up, so each of its steps is offered as three.
-    offered = dict.fromkeys(shares, 0.0)
-    largest = max(shares.values())
-    for term in with_share:
-        key = keys[term.learner]
-        steps = term.pseudo_gradient.steps * _relative_step_size(state, term.learner)
-        offered[key] += steps * term.scale * largest / shares[key]
-    limited = _limit_leads(state, settings, run, fragment, offered)
-
-    weight_per_step = step_weight(state, settings, run)
-    boosts = _loss_boosts(state, run, shares)
-    # These terms keep their total weight, so the guests' part of the merge is unchanged.
-    weight = math.fsum(term.weight for term in with_share) / len(with_share)
-
-    def scaled(term: MergeTerm) -> MergeTerm:
-        key = keys.get(term.learner)
-        if key is None:  # a guest, or a site without a share for now
-            return term
-        fraction_counted = limited.counted[key] / offered[key]
-        step_size = _relative_step_size(state, term.learner)
-        # The fraction of this pseudo-gradient that should be in the merge.
-        wanted = fraction_counted * weight_per_step * boosts[key] * step_size
-        # The merge takes the mean of these terms, so multiply by their number to get `wanted`.
-        scale = term.scale * min(1.0, wanted) * len(with_share)
-        return replace(term, weight=weight, scale=scale, counts=fraction_counted)
-
-    return Weighed(tuple(map(scaled, terms)), tuple(limited.leads.items()))
-
-
-class _Limited(NamedTuple):
-    """The result of `_limit_leads`. Both fields are by `data_key`."""
-
-    counted: dict[str, float]
-    """How many of the offered steps count."""
-    leads: dict[str, float]
-    """How many steps each dataset is ahead of the slowest, after this merge."""
-
-
-def _limit_leads(
-    state: WorkloadState,
-    settings: ProtocolSettings,
-    run: RunSettings,
-    fragment: FragmentView,
-    offered: dict[str, float],
-) -> _Limited:
-    """Count each dataset's `offered` steps until it is one round ahead of the slowest dataset.
-
-    Steps are in units of the largest share: with shares of 3 to 1, one step on the smaller dataset
-    is offered as three. With leads of 24 and 0, rounds of 24 steps, and offers of 24 and 4, the
-    slowest dataset reaches 4. The limit is then 28, so 4 steps count for each.
-    """
-    old_leads = {key: fragment.data_lead_steps.get(key, 0.0) for key in offered}
-    reachable = {key: old_leads[key] + offered[key] for key in offered}
-    keys = data_keys(state, run)
-    # Resting sites have trained all that their data needs, so nobody waits for them.
-    finished = {keys.get(name) for name in state.resting}
-    unfinished = [steps for key, steps in reachable.items() if key not in finished]
-    slowest = min(unfinished, default=max(reachable.values()))
-    round_steps = settings.interval_steps(fragment.version, fragment.needed_steps)
-    # While some data is absent, no lead may grow: one unopposed round can undo a site's classes.
-    limit = slowest + (0 if absent_sites(state, settings, run) else round_steps)
-    counted = {key: min(offered[key], max(0.0, limit - old_leads[key])) for key in offered}
-    leads = {key: max(0.0, old_leads[key] + counted[key] - slowest) for key in offered}
-    return _Limited(counted, leads)
-
-
 def absent_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """The sites whose data has a share and still needs training, but isn't at any present site."""
     keys = data_keys(state, run)
@@ -238,57 +120,9 @@ def absent_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
     return names
 
 
-def _relative_step_size(state: WorkloadState, name: str) -> float:
+def relative_step_size(state: WorkloadState, name: str) -> float:
     """The samples in a site's step, relative to the largest step of the run's first sites."""
     return state.length.step_work(state.sites[name].step_size) / state.length.largest_step_work
-
-
-# ---------------------------------------------------------------- 4. what a counted step weighs
-
-
-def _loss_boosts(
-    state: WorkloadState, run: RunSettings, shares: dict[str, float]
-) -> dict[str, float]:
-    """A factor for each dataset's work, proportional to the square of its recent loss.
-
-    Adam makes all sites' steps equally long, so a merge is like a vote in which the largest share
-    wins every conflict. The boost gives more say to data that the model fits badly. Weighted by the
-    shares, the factors average 1. Shares from the run file get no boost.
-    """
-    losses = {
-        data_key(name, site, run): site.losses.recent
-        for name, site in expected_sites(state).items()
-    }
-    are_known = all(0 < losses.get(data, 0) < math.inf for data in shares)
-    if run.shares or not (are_known and is_non_iid(state, run)):
-        return dict.fromkeys(shares, 1.0)
-    highest = max(losses.values())
-    boosts = {data: max(1 / MOST_BOOST, (losses[data] / highest) ** 2) for data in shares}
-    mean = math.fsum(shares[data] * boosts[data] for data in shares)
-    return {data: boost / mean for data, boost in boosts.items()}
-
-
-def step_weight(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
-    """The weight of a counted step in a merge: 1/M for M sites with equal shares and speeds.
-
-    The weight is larger if some sites are slow, so that the model moves as far as the sites do on
-    average. But no dataset gets more than the mean of its sites' work, because that would amplify
-    their noise. With two datasets of equal shares, and one site for each:
-
-        steps per second   counted per second   taken per counted   weight
-        1 and 1            2                    1                   1/2
-        3 and 1            2                    2                   1
-        6 and 1            2                    3.5                 1, the limit
-    """
-    shares = shares_of(state, settings, run)
-    keys = data_keys(state, run)
-    speeds = speeds_by_data(state, run)
-    # The steps per second that count in the whole run, which the slowest dataset limits.
-    counted_speed = min(speeds.get(key, 0.0) / share for key, share in shares.items())
-    # How many steps the sites take for each that counts: 1 if no dataset is ahead.
-    taken_per_counted = math.fsum(speeds.values()) / counted_speed if counted_speed else 1.0
-    most_sites_with_same_data = max(Counter(keys.values()).values())
-    return min(max(shares.values()) * taken_per_counted, 1 / most_sites_with_same_data)
 
 
 def speeds_by_data(state: WorkloadState, run: RunSettings) -> dict[str, float]:
@@ -298,6 +132,6 @@ def speeds_by_data(state: WorkloadState, run: RunSettings) -> dict[str, float]:
     for member in state.view.roster.live():
         if member.name in keys and member.step_s:
             key = keys[member.name]
-            speed = _relative_step_size(state, member.name) / member.step_s
+            speed = relative_step_size(state, member.name) / member.step_s
             speeds[key] = speeds.get(key, 0.0) + speed
     return speeds

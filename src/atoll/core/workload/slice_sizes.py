@@ -1,6 +1,6 @@
 """Computes how large each site's slice of a batch is, so that all sites finish together.
 
-`slices.py` decides when a run gets new slices. A *seat* is a site's number in the run. The sizes
+`reslicing.py` decides when a run gets new slices. A *seat* is a site's number in the run. The sizes
 depend on three things:
 
     sample_times_s   how long each site needs for one sample. Only their ratios matter

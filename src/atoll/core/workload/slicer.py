@@ -2,7 +2,7 @@
 
 This runs at each site, without torch. All sites draw the same batches in the same order
 (`dealing.py`). With batches of 32 samples, one site may keep the first 22 samples of each, and
-another site the last 10. The syncer decides that (`slices.py`), and sends each site a list of
+another site the last 10. The syncer decides that (`reslicing.py`), and sends each site a list of
 *stretches*, each of which says which slice the site has from some position on. A *position* counts
 samples in the shared order.
 

@@ -64,7 +64,7 @@ class Life:
     """The missing site that this site replaces, if any (`absences.py`)."""
     counted_fraction: float = 1.0
     """How much of its last merged pseudo-gradient counted. Below 1 if its non-IID data is too far
-    ahead of the other sites' (`shares.py`).
+    ahead of the other sites' (`share_weights.py`).
     """
     unmerged_work: float = 0.0
     """Its trained work that is expected to be merged."""
@@ -101,7 +101,7 @@ class TrustedSite:
     merged_steps: float = 0.0
     """Its steps that are in the model, averaged over the fragments."""
     counted_steps: float = 0.0
-    """The part of `merged_steps` that counted, as its data wasn't too far ahead (`shares.py`)."""
+    """The part of `merged_steps` that counted, because its data wasn't too far ahead."""
     non_iid_signs: Signs = field(default_factory=Signs)
     losses: RecentLosses = field(default_factory=RecentLosses)
     """Its latest training losses. They are cleared whenever a new trusted site joins."""

@@ -44,6 +44,7 @@ from atoll.core.workload import (
     orders,
     progress,
     records,
+    share_weights,
     shares,
     verdict,
 )
@@ -103,7 +104,7 @@ class JobWorkload:
     def weigh(self, fragment: FragmentView, terms: Sequence[MergeTerm]) -> Weighed | None:
         if not shares.sites_with_shares(self.state, self.run):
             return None
-        return shares.weigh(self.state, self.settings, self.run, fragment, terms)
+        return share_weights.weigh(self.state, self.settings, self.run, fragment, terms)
 
     def credit(self, term: MergeTerm, num_tokens: int) -> Credit:
         return merges.credit(self.state, self.run, term, num_tokens)

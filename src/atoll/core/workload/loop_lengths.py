@@ -1,0 +1,140 @@
+"""Estimates how long a run's plain loops are, since their configs may be wrong.
+
+A *plain loop* is a script that decides itself how many steps it takes. Its planned length may be
+Atoll's guess, and the script may stop early. So the length comes from the best source there is:
+
+    1. the config, while no loop has contradicted it       `is_length_as_planned`, `planned_work`
+    2. otherwise the loops that have ended                 `ends_of`, `own_length_by_ends`
+    3. until one has, the running loops plus one round     `round_ahead`
+
+Only *whole* loops are a guide while they run: those that the run lets take all of their steps.
+Other loops only train what a lost site has left undone (`loop_seats.py`).
+
+Each loop has a *seat*, its number in the run. *Work* is usually counted in samples (`length.py`).
+Loops that train on slices of the same batches end at a *position* in their shared order of samples
+(`last_position`). `loops.py` works out from these lengths what each seat still has to train.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from atoll.core.method.interface import MemberView
+from atoll.core.settings import ProtocolSettings
+from atoll.core.workload import slices
+from atoll.core.workload.seats import LoopEnd, Seat
+from atoll.core.workload.state import WorkloadState
+from atoll.core.workload.tolerance import ENOUGH
+
+
+def whole_loops(state: WorkloadState) -> list[MemberView]:
+    """The sites that are running a whole loop, including those that are briefly away."""
+    seats = (seat for seat in state.seats.taken.values() if seat.runs_to_own_end)
+    return [member for seat in seats if (member := state.view.roster.present(seat.site))]
+
+
+def planned_work(state: WorkloadState, seat: Seat) -> int:
+    """The work of the seat's loop according to its config; 0 if that is unknown."""
+    return seat.plan.job.total_steps * state.length.step_work_of(seat.plan)
+
+
+def ends_of(state: WorkloadState) -> list[LoopEnd]:
+    """The loop ends that show how long the run is.
+
+    Early ends are ignored if any loop has reached its planned end: those loops only left work
+    undone.
+    """
+    ends = [seat.end for seat in state.seats.taken.values() if seat.end and seat.end.is_final]
+    return [end for end in ends if not end.is_early] or ends
+
+
+def is_length_as_planned(state: WorkloadState) -> bool:
+    """Whether the loops have a planned length, and no loop has ended early or run past it."""
+    ends = ends_of(state)
+    ended = (seat for seat in state.seats.taken.values() if seat.end in ends)
+    if not state.length.work_in_configs:
+        return False
+    if not all(_has_planned_length(state, seat) for seat in ended):
+        return False
+    return not any(_has_overrun(state, member) for member in whole_loops(state))
+
+
+def _has_overrun(state: WorkloadState, member: MemberView) -> bool:
+    """Whether a running loop is clearly past its planned steps: by one step, and about 5%."""
+    planned_steps = state.seat_of(member).plan.job.total_steps
+    return ENOUGH * (member.own_steps - 1) > planned_steps
+
+
+def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
+    """Whether the seat's ended loop did its planned work, including steps before it was resumed."""
+    assert seat.end is not None
+    return not seat.end.is_early or seat.end.work == planned_work(state, seat)
+
+
+def share_of_leader(state: WorkloadState) -> float | None:
+    """How far the furthest whole loop has come, from 0 to 1; None if no whole loop is running."""
+    shares = [
+        member.own_steps / max(1, state.seat_of(member).plan.job.total_steps)
+        for member in whole_loops(state)
+    ]
+    return min(1.0, max(shares)) if shares else None
+
+
+def own_length_by_ends(state: WorkloadState, seat: Seat) -> float:
+    """The length of a loop over a seat's own data, once the config has turned out wrong."""
+    if seat.end is not None and seat.end.is_final:
+        return seat.end.work
+    # This seat's loop is still running, so estimate its length from the loops that have ended.
+    ends = ends_of(state)
+    estimates = [
+        other.end.work * _length_ratio(state, seat, other)
+        for other in state.seats.taken.values()
+        if other.end is not None and other.end in ends
+    ]
+    return max(estimates, default=0.0)
+
+
+def _length_ratio(state: WorkloadState, seat: Seat, other: Seat) -> float:
+    """How many times as long the loop of `seat` is as the loop of `other`."""
+    planned, other_planned = planned_work(state, seat), planned_work(state, other)
+    if planned and other_planned:  # a wrong guess is wrong by the same factor at every site
+        return planned / other_planned
+    # Loops that count steps are equally long, and loops that count epochs differ as their datasets
+    # do. Nobody knows which these are, so assume whichever gives the longer loop.
+    size, other_size = seat.plan.job.data.num_rows, other.plan.job.data.num_rows
+    return max(1.0, size / other_size) if other_size else 1.0
+
+
+def round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
+    """The work that seat `number` would have if it were a round (H steps) ahead of the furthest
+    whole loop; infinite if no whole loop is running.
+    """
+    seat = state.seats.numbered(number)
+    amounts = []
+    for member in whole_loops(state):
+        other = state.seat_of(member)
+        prior_work = other.work_before_loop
+        step_work = state.length.step_work_of(state.plan_of(member))
+        work = prior_work + (member.own_steps + settings.H) * step_work
+        amounts.append(work * _length_ratio(state, seat, other))
+    return max(amounts, default=math.inf)
+
+
+def last_position(state: WorkloadState) -> float:
+    """Where sliced loops end, in samples of the order that they share; infinite while unknown."""
+    ends, planned = ends_of(state), state.length.work_in_configs
+    if early := [end.position for end in ends if end.is_early]:
+        return min(early)  # one machine would have stopped there
+    if ends:
+        return max(planned, *(end.position for end in ends))
+    # No loop has ended. The config holds, unless the loops will pass its end or already have.
+    has_passed = ENOUGH * furthest_position(state, whole_loops(state)) > planned
+    if state.loops.have_begun_again or has_passed or not is_length_as_planned(state):
+        return math.inf
+    return planned
+
+
+def furthest_position(state: WorkloadState, members: Iterable[MemberView]) -> int:
+    """The highest sample position that any of these sites' seats has reached."""
+    return max([0, *(slices.position_of(state, state.sites[each.name].seat) for each in members)])

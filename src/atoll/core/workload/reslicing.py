@@ -1,0 +1,177 @@
+"""Decides when the sites get new slices of each batch, and from which sample on.
+
+Scripts that Atoll can't shorten all draw the same batches, and each trains on a *slice* of every
+batch (`slices.py`). A `Slicing` fixes the slice of each *seat*, a site's number in the run, from
+one *position* in the shared order of samples. `loop_seats.py` calls `divide` about once a second,
+which logs a new slicing in two cases:
+
+- A site has joined or left, so the seats have changed.
+- The sites' measured speeds show that other slices would be clearly faster (`_faster_slices`).
+
+A new slicing begins beyond every batch that any site has drawn (`_first_undrawn`), so no sample is
+dealt twice. `slice_sizes.py` computes how large its slices are.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+
+from atoll.core.arithmetic import round_up
+from atoll.core.batch_slices import BatchSlice
+from atoll.core.method.interface import MemberView, Recorder
+from atoll.core.reasons import Reason
+from atoll.core.settings import ProtocolSettings
+from atoll.core.states import AWAY
+from atoll.core.workload.slice_sizes import slices_by_seat, slowest_time
+from atoll.core.workload.slices import next_slicing, position_of, work_left
+from atoll.core.workload.state import Slicing, WorkloadState
+
+FEWEST_STEPS = 3
+"""A site's speed is only known after this many steps with its current slice."""
+DELAY_STEPS = 4
+"""A site's processes need up to this many steps to agree on a message from the syncer."""
+CLEAR_GAIN = 1.1
+"""New slices must make the slowest loop this many times as fast. A new batch shape may make a
+script compile again.
+"""
+PAUSE_STEPS = 10
+"""New slices must also gain more than a pause of this many steps could explain. A loop pauses
+between epochs, and the timed steps may include such a pause at only one site.
+"""
+
+
+def divide(
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    members: Sequence[MemberView],
+    reserved: Sequence[int],
+    end: float,
+    out: Recorder,
+) -> None:
+    """Log a new slicing if the seats have changed, or if their speeds call for other slices.
+
+    `members` are the running loops, `reserved` are the seats kept for sites to come, and
+    `end` is the position at which the loops end.
+    """
+    if any(map(_may_be_training_unseen, members)):
+        return  # nobody knows how far its loader has drawn
+    by_seat = {state.sites[member.name].seat: member for member in members}
+    seats = sorted([*by_seat, *reserved])
+    plans = [state.plan_of(member) for member in members]
+
+    # Seats count as equally fast until every one has been timed.
+    sample_times_s = {number: _sample_time_s(state, member) for number, member in by_seat.items()}
+    are_all_timed = not reserved and all(sample_times_s.values())
+    if not are_all_timed:
+        sample_times_s = dict.fromkeys(seats, 1.0)
+
+    # A slicing has to begin where a batch begins at every site, whatever its batch size.
+    batch_sizes = [plan.job.global_batch_size for plan in plans]
+    period, alignment = min(batch_sizes), math.lcm(*batch_sizes)
+    first_sample = round_up(_first_undrawn(state, settings, members), alignment)
+
+    old_seats = sorted(state.loops.slicings[-1].slices) if state.loops.slicings else []
+    if old_seats != seats:
+        slices = slices_by_seat(seats, sample_times_s, plans)
+    elif are_all_timed and (
+        faster := _faster_slices(state, by_seat, sample_times_s, first_sample, end)
+    ):
+        slices = faster
+    else:
+        return
+
+    # A seat that comes back first trains the slices that it had missed. Meanwhile the seats that
+    # stayed divide the new batches without it, so that all loops end together.
+    staying = [number for number in seats if number in old_seats]
+    returning = [number for number in by_seat if number not in old_seats]
+    backlog = max((work_left(state, number, first_sample) for number in returning), default=0.0)
+    if backlog and any(number in by_seat for number in staying):
+        # Each staying seat trains about as many samples as the backlog has, in whole batches.
+        caught_up_at = first_sample + math.ceil(backlog * len(staying) / alignment) * alignment
+        meanwhile = Slicing(first_sample, period, slices_by_seat(staying, sample_times_s, plans))
+        _record(state, [meanwhile, Slicing(caught_up_at, period, slices)], out)
+    else:
+        _record(state, [Slicing(first_sample, period, slices)], out)
+
+
+def _may_be_training_unseen(member: MemberView) -> bool:
+    """Whether a site is out of contact, after it has reported at least once."""
+    return member.state == AWAY and member.report.number > 0
+
+
+def _record(state: WorkloadState, slicings: Sequence[Slicing], out: Recorder) -> None:
+    """Log new slicings, and tell all sites. `seat_records.py` applies the record."""
+    encoded = json.dumps([(each.first_sample, each.period, each.slices) for each in slicings])
+    reason = Reason("slices", f"new slices from position {slicings[0].first_sample}")
+    out.record("slices", {"divisions": encoded}, reason, wait=False)
+    out.notify(state.view.roster.members)
+
+
+def _faster_slices(
+    state: WorkloadState,
+    by_seat: dict[int, MemberView],
+    sample_times_s: dict[int, float],
+    first_sample: int,
+    end: float,
+) -> dict[int, BatchSlice] | None:
+    """New slices for the same seats from `first_sample` on; None unless they are clearly faster.
+
+    A slow site is behind by then, so it gets less than its speed suggests, and all loops end
+    together.
+    """
+    old, seats = state.loops.slicings[-1].slices, sorted(by_seat)
+    have_all_adopted = all(state.life_of(by_seat[seat]).batch_slice == old[seat] for seat in seats)
+    if not have_all_adopted or first_sample >= end:
+        return None
+    members = by_seat.values()
+    plans = [state.plan_of(member) for member in members]
+
+    # First, the speeds alone must justify a change. The fewer steps were timed, the more a pause
+    # may have distorted them, and the larger the gain has to be.
+    num_timed = min(member.step - state.life_of(member).timing_from_step for member in members)
+    min_gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_timed / 2)  # two sites would halve the pause
+    by_speed = slices_by_seat(seats, sample_times_s, plans)
+    if slowest_time(old, sample_times_s) < min_gain * slowest_time(by_speed, sample_times_s):
+        return None
+
+    # Second, the gain must remain with each seat's backlog: its samples before `first_sample`, as
+    # a fraction of all samples after it.
+    remaining = end - first_sample
+    backlogs = {seat: work_left(state, seat, first_sample) / remaining for seat in seats}
+    new = slices_by_seat(seats, sample_times_s, plans, backlogs)
+    old_time = slowest_time(old, sample_times_s, backlogs)
+    new_time = slowest_time(new, sample_times_s, backlogs)
+    return None if old_time < CLEAR_GAIN * new_time else new
+
+
+def _first_undrawn(
+    state: WorkloadState, settings: ProtocolSettings, members: Sequence[MemberView]
+) -> int:
+    """A position that no loader will have reached before it hears of a new slicing."""
+    if not state.loops.slicings:
+        return 0
+    positions = [position_of(state, number) for number in state.seats.taken]
+    positions += [seat.end.position for seat in state.seats.taken.values() if seat.end]
+    for member in members:
+        number, sliced = state.sites[member.name].seat, member.report.received.sliced
+        if next_slicing(state, number) is None:  # it has no slices to draw
+            continue
+        # Its loader has prefetched, and goes on drawing until the next heartbeat has been applied.
+        drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
+        steps_per_heartbeat = settings.beat_s / member.step_s if member.step_s else 0
+        step_samples = state.length.step_work_of(state.plan_of(member))
+        positions.append(drawn + math.ceil(DELAY_STEPS + steps_per_heartbeat) * step_samples)
+    return max(positions)
+
+
+def _sample_time_s(state: WorkloadState, member: MemberView) -> float:
+    """How long a sample takes at this site, up to a factor; 0 if its steps aren't timed yet."""
+    life = state.life_of(member)
+    num_steps = member.step - life.timing_from_step
+    has_time_passed = member.stepped_s > life.timing_from_s  # up to its last step
+    if num_steps < FEWEST_STEPS or not has_time_passed or member.has_stopped:
+        return 0.0
+    step_size = state.plan_of(member).assignment.step_size
+    return (member.stepped_s - life.timing_from_s) / num_steps / (step_size * life.batch_slice.size)
