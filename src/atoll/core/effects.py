@@ -75,13 +75,13 @@ class Credit:
     seat: int
     """Whose count it adds to: the site's index in the run, which a replacement site inherits."""
     work: float
-    """The amount, in the unit of the run's length, such as tokens or steps."""
+    """The amount, in the unit of the run's length: usually samples."""
     position: int = 0
     """If each site trains on a slice of every batch: how far the merged steps reach, in the order
     of samples that all sites share. Otherwise 0."""
     whole_steps: float = 0.0
-    """If each site trains on a slice of every batch: the merged steps, counted in whole batches.
-    Four steps on half of each batch make 2. Otherwise 0."""
+    """If each site trains on a slice of every batch: all of the loop's steps up to this
+    pseudo-gradient, in whole batches. Four steps on half of each batch make 2."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +128,8 @@ class Merge:
     spent: int = 0
     """How much of the run's length all merges of this fragment have used, in its unit."""
     leads: tuple[tuple[str, float], ...] = ()
-    """With non-IID data: how far each site's data is ahead of the others' (`workload/shares.py`).
-    Otherwise empty."""
+    """With non-IID data: how far each site's data is ahead of the others'
+    (`workload/share_weights.py`). Otherwise empty."""
     coding: Coding = USUAL
     """How the new version is compressed."""
 

@@ -33,8 +33,8 @@ from atoll.core.workload.state import WorkloadState
 def may_replace(state: WorkloadState, new: str, old: str) -> bool:
     """Whether site `new` can stand in for the missing site `old`.
 
-    A guest (an untrusted site) can't replace a trusted site. With non-IID data, the fingerprints
-    of their datasets must match.
+    A guest (an untrusted site) can't replace a trusted site. If each dataset has its own share of
+    the merges (`shares.py`), the fingerprints of the two sites' datasets must match.
     """
     new_site, old_site = state.sites.get(new), state.sites.get(old)  # only has trusted sites
     if old in state.listed:  # `atoll up` has started it, so the user still wants it
@@ -43,9 +43,13 @@ def may_replace(state: WorkloadState, new: str, old: str) -> bool:
         return True
     if new_site is None:  # the new site is a guest, and nothing is merged with guests alone
         return False
-    # A fragment only tracks which dataset is ahead if work is weighted by data shares.
-    has_non_iid_data = any(fragment.data_lead_steps for fragment in state.view.fragments)
-    return not has_non_iid_data or new_site.fingerprint == old_site.fingerprint
+    return not _has_merged_by_shares(state) or new_site.fingerprint == old_site.fingerprint
+
+
+def _has_merged_by_shares(state: WorkloadState) -> bool:
+    """Whether the latest merge of any fragment was weighted by the datasets' shares."""
+    # Only such a merge stores how many steps each dataset is ahead of the others.
+    return any(fragment.data_lead_steps for fragment in state.view.fragments)
 
 
 def expects_a_site_back(state: WorkloadState, run: RunSettings) -> bool:
@@ -72,14 +76,18 @@ def decide_departure(
     is its replacement. Each is empty if it doesn't apply.
     """
     has_loop_ended = said_goodbye and member.report.is_done
-    # Non-IID data is still needed, even after its site's loop has ended.
-    has_share = shares.is_non_iid(state, run) and member.name in state.sites
-    is_missed = not has_loop_ended or (has_share and state.view.phase == TRAINING)
+    is_missed = not has_loop_ended or _is_data_still_needed(state, run, member)
     replacement = "" if said_goodbye else _replacement_of(state, member, since_s)
     if replacement:
         out.note("heir", f"{replacement} replaces {member.name}")
     fields = {"missing": why if is_missed else "", "since_s": str(since_s), "heir": replacement}
     return fields | ({"is_done": "yes"} if has_loop_ended else {})
+
+
+def _is_data_still_needed(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
+    """Whether the run trains on, and this trusted site's data is non-IID."""
+    is_trusted = member.name in state.sites
+    return is_trusted and shares.is_non_iid(state, run) and state.view.phase == TRAINING
 
 
 def _replacement_of(state: WorkloadState, lost: MemberView, since_s: float) -> str:

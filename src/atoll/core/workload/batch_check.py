@@ -11,6 +11,9 @@ covers a *window* of 16 batches. All sites use the same windows, counted since t
 If the run's very first comparison fails, all sites are stopped, because a restart costs little
 then. The check can't see through noise or augmentation, or compare batches of different sizes. So
 different checksums only show that two sites' inputs weren't identical.
+
+The same reports count the samples and tokens that each model has received. `findings` and
+`trained_tokens` give those counts to the run's summary.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ A *job* is the user's training as one machine would run it, and a site sends it 
 2. `admit` identifies the site's dataset, and refuses a job that would spoil the run. One example
    is a length in epochs over different data that the user hasn't declared. Otherwise `admit`
    returns its decisions as fields for the log, so a restarted syncer doesn't decide again.
-3. `records.py` applies that record, after `state_before` has noted the state before it.
+3. `join_records.py` applies that record, after `state_before` has noted the state before it.
 4. `finish_join` tells the user what has changed, and updates the slices and the learning rates.
 
 If a job is refused at the run's start, all sites are stopped. A restart costs little then, and

@@ -114,9 +114,8 @@ def round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -
     amounts = []
     for member in whole_loops(state):
         other = state.seat_of(member)
-        prior_work = other.work_before_loop
         step_work = state.length.step_work_of(state.plan_of(member))
-        work = prior_work + (member.own_steps + settings.H) * step_work
+        work = other.work_before_loop + (member.own_steps + settings.H) * step_work
         amounts.append(work * _length_ratio(state, seat, other))
     return max(amounts, default=math.inf)
 

@@ -4,7 +4,7 @@ A *plain loop* is a script that decides itself how many steps it takes: Atoll ca
 make it longer. A *seat* is a numbered place in the run that owes a certain amount of work
 (`loops.py`). Each loop has a seat, and is in one of two states:
 
-    whole   the run lets it take all of its steps, and waits for its end
+    whole   the run lets it take all of its steps, and waits for its end (`Seat.runs_to_own_end`)
     late    it only trains what is left, and is stopped once no seat has work for it
 
 The rules are:
@@ -64,16 +64,14 @@ def seat_new_loop(
     # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
     is_first_loop = state.loops.last_on_time_s == -NEVER
     extends_start = runs_to_own_end and (is_first_loop or _is_run_starting(state, run))
-    seat, num_fragments = state.seats.numbered(number), settings.P
     # A sliced loop continues at a sample position. Any other loop adds to the seat's merged work.
-    prior_work = (
-        seat.resume_position(num_fragments) if kind_of(state, run) == "sliced" else seat.merged_work
-    )
+    seat, is_sliced = state.seats.numbered(number), kind_of(state, run) == "sliced"
+    work_before_loop = seat.resume_position(settings.P) if is_sliced else seat.merged_work
     _record_seat(
         state,
         member,
         number,
-        prior_work,
+        work_before_loop,
         out,
         runs_to_own_end=runs_to_own_end,
         extends_start=extends_start,
@@ -89,9 +87,8 @@ def _can_be_whole(
 ) -> bool:
     """Whether a loop that starts now in seat `number` is needed from its first step to its last."""
     seat = state.seats.numbered(number)
-    if (
-        seat.merged_work or seat.end is not None
-    ):  # an earlier loop has done some of this seat's work
+    has_had_a_loop = bool(seat.merged_work) or seat.end is not None
+    if has_had_a_loop:
         return False
     match kind_of(state, run):
         case "sliced":  # not if other seats have already divided some batches without it
@@ -116,11 +113,12 @@ def update(
         if member.state == AWAY or _has_work_in_seat(state, settings, run, member):
             continue
         if free := free_seats(state, settings, run, member):
-            prior_work = state.seat_of(member).work_before_loop
-            _record_seat(state, member, free[0], prior_work, out, runs_to_own_end=False)
+            work_before_loop = state.seat_of(member).work_before_loop
+            _record_seat(state, member, free[0], work_before_loop, out, runs_to_own_end=False)
     if oldest := _loop_to_make_whole(state, run):
-        number, prior_work = state.sites[oldest.name].seat, state.seat_of(oldest).work_before_loop
-        _record_seat(state, oldest, number, prior_work, out, runs_to_own_end=True)
+        number = state.sites[oldest.name].seat
+        work_before_loop = state.seat_of(oldest).work_before_loop
+        _record_seat(state, oldest, number, work_before_loop, out, runs_to_own_end=True)
     if is_sliced:
         reserved = _reserved_seats(state, settings, run)
         reslicing.divide(state, settings, members, reserved, last_position(state), out)
@@ -140,23 +138,22 @@ def _record_seat(
     state: WorkloadState,
     member: MemberView,
     number: int,
-    prior_work: float,
+    work_before_loop: float,
     out: Recorder,
     *,
     runs_to_own_end: bool,
     extends_start: bool = False,
 ) -> None:
-    """Log that a site's loop has seat `number`. `records.py` applies the record at once.
+    """Log that a site's loop has seat `number`. `seat_records.py` applies the record at once.
 
-    `prior_work` is how much of the seat's work was already done when the loop began. The seat
-    stores it as `work_before_loop`.
+    `work_before_loop` is how much of the seat's work was already done when the loop began.
     """
     fields = {"is_whole": "yes"} if runs_to_own_end else {}
     if extends_start:
         fields["on_time_s"] = str(state.view.now_s)
     old_seat_position = slices.position_of(state, state.sites[member.name].seat)
     fields |= {"learner": member.name, "seat": str(number)}
-    fields |= {"began_at": str(prior_work), "left_at": str(old_seat_position)}
+    fields |= {"began_at": str(work_before_loop), "left_at": str(old_seat_position)}
     out.record("loop", fields, Reason("loop", f"{member.name} has seat {number}"), wait=False)
     out.notify([member.name])
 

@@ -11,8 +11,8 @@ With batches of 32 samples:
 
 A pseudo-gradient with steps 21 to 40 then earns (25 - 10) * 32 = 480 samples (`credit_for`).
 
-Each line of that table is a `Reached`, in the site's `Life.reached`. `Life.batch_slice` is its
-present slice, and its `size` is its fraction of the batch.
+Each line of that table is a `Reached`, in the site's `Life.reached`. `Life.batch_slice.size` is
+the fraction of each batch that the site has now.
 """
 
 from __future__ import annotations
@@ -102,14 +102,11 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
     # A loop that has resumed from a checkpoint has fewer steps than its seat. Accept either.
     lengths = plan.job.total_steps, seat.plan.job.total_steps
     is_early = not any(_is_about(own_steps, length) for length in lengths if length)
-    prior_work = seat.work_before_loop
-    work = prior_work + own_steps * state.length.step_work_of(plan)
+    work = seat.work_before_loop + own_steps * state.length.step_work_of(plan)
     if own_steps < seat.plan.job.total_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
     # The position is the sample at which sliced loops end, in the order that all sites share.
-    if (
-        seat.runs_to_own_end
-    ):  # trust its reported position: a step may have more batches than Atoll knows
+    if seat.runs_to_own_end:  # trust its reports: a step may have more batches than Atoll knows
         position = max(round(work), slices.position_of(state, number))
     else:  # a late loop's position is no guide: it may have skipped batches, or changed its seat
         position = round(work) if is_early else planned_work(state, seat)

@@ -2,7 +2,7 @@
 
 Each trusted site has a seat, numbered from 0 in the order of arrival (`seat_records.py`). A
 restarted site keeps its seat. A site that replaces another inherits its seat, with all the work
-that the seat has done. *Records* are the decisions in the syncer's log.
+that the seat has done.
 
 What else a seat has to remember depends on how its site reads the data, and how its training ends.
 A *plain loop* is a script that runs to its own end. A *position* is a count of samples.
@@ -58,7 +58,7 @@ class LoopEnd:
 
 @dataclass(slots=True)
 class Seat:
-    """One place in a run. Only records and merges change it."""
+    """One place in a run. Only merges and the records in the syncer's log change it."""
 
     site: str = ""
     """The site that has the seat, or had it last. Empty once the seat has been vacated."""
@@ -73,7 +73,7 @@ class Seat:
     """With batch slices: the position up to which its steps are merged into each model fragment."""
 
     work_before_loop: float = 0.0
-    """Above 0 if its latest plain loop is a restart."""
+    """The work that was already done when its latest plain loop began; above 0 after a restart."""
     runs_to_own_end: bool = False
     """If false, the run stops its plain loop once the seat's work is done."""
     end: LoopEnd | None = None
@@ -122,9 +122,7 @@ class Seats:
 
         A stream starts with seats 0 to M - 1, so the next seat's number is M plus those added.
         """
-        while (
-            M + len(self.added_stream_starts) <= seat
-            and len(self.added_stream_starts) < MAX_ADDED_STREAM_SEATS
-        ):
-            self.stream_positions[M + len(self.added_stream_starts)] = furthest_position
+        last_number = min(seat, M + MAX_ADDED_STREAM_SEATS - 1)
+        for number in range(M + len(self.added_stream_starts), last_number + 1):
+            self.stream_positions[number] = furthest_position
             self.added_stream_starts.append(furthest_position)

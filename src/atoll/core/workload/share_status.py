@@ -163,8 +163,6 @@ def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> 
 
 def _config_steps_per_step(state: WorkloadState, run: RunSettings, site: TrustedSite) -> float:
     """The size of a site's steps: 0.25 if they have 8 samples, and the config's steps have 32."""
-    if (
-        site.counted_steps and run.unit == "steps"
-    ):  # take the mean, since it may have had batch slices
+    if site.counted_steps and run.unit == "steps":  # take the mean: batch slices change the size
         return site.merged_work / site.counted_steps / state.length.config_step_size
     return state.length.step_work(site.step_size) / state.length.config_step_size
