@@ -110,10 +110,8 @@ def fraction_to_show(state: WorkloadState, run: RunSettings, count: Count) -> fl
     if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
     # If every loop was restarted, the run lasts until the furthest one ends, whatever is merged.
-    if (
-        state.loops.have_begun_again
-        and (furthest := loop_lengths.share_of_leader(state)) is not None
-    ):
+    furthest = loop_lengths.share_of_leader(state) if state.loops.have_begun_again else None
+    if furthest is not None:
         return furthest
     finished = max(count.merged, count.trained - _work_under_way(state, run))
     return min(1.0, (skipped + finished) / (skipped + length))

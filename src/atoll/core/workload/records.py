@@ -18,8 +18,8 @@ strings. The same code applies a record live and after a restart, so both give t
     non-iid       the data has turned out to be non-IID    `merges.py`
 
 A *life* lasts from when a site joins until it leaves, and its number is the *incarnation*. A *seat*
-is a numbered place in the run, which a replacement site inherits (`seat_records.py`). A *plain
-loop* is a script that runs to its own end.
+is a numbered place in the run, which a replacement site inherits. A *plain loop* is a script that
+runs to its own end. `join_records.py` and `seat_records.py` apply joins and changes of seats.
 
 The field `learner` is a site's name. A flag is true if its field is present. Some fields say "row"
 or "item" for a sample, because old logs must stay readable.

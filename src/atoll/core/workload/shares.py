@@ -2,7 +2,8 @@
 
 Normally a merge weights each site's work by its tokens (`method/weights.py`). That is right if all
 sites read the same kind of data. But if site a has the cats, site b has the dogs, and b is six
-times slower, the model only learns cats. With shares, both count equally. This file decides:
+times slower, the model only learns cats. With shares, speed no longer matters.
+This file decides:
 
 1. When shares apply (`sites_with_shares`): if the data is non-IID, by the run file or as detected
    in `iid.py`. They also apply if the config counts epochs over each site's own dataset.
