@@ -16,8 +16,9 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite, write_invite
 from atoll.common.syncer_client import fetch_status
 from atoll.demo.chaos.network import Links
+from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.run_folder import RunFolder
 
 ATOLL = [sys.executable, "-m", "atoll"]
 

@@ -39,8 +39,9 @@ import atoll
 from atoll.common.observe.status import Status
 from atoll.common.protocol.addresses import Address
 from atoll.common.syncer_client import fetch_status
+from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.tensors.raw_bytes import byte_view
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))
@@ -115,7 +116,7 @@ def new_run(folder: Path, s3: bool = False, num_steps: int = 10**6) -> None:
     if not s3:  # a run on this machine alone has no TLS, so make its keys again
         for path in (*(folder / "keys").iterdir(), RunFolder(folder).invite):
             path.unlink()
-        RunFolder(folder).admit("reef", [Address("127.0.0.1", port)], has_tls=True)
+        RunFolder(folder).create_keys("reef", [Address("127.0.0.1", port)], has_tls=True)
 
 
 def run(stack: ExitStack, home: Path, asked: argparse.Namespace) -> dict[str, Any]:

@@ -22,7 +22,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
 
 from atoll.common.syncer_client import fetch_status
-from atoll.launcher.config.run_folder import RUNS, invite_at
+from atoll.launcher.config.lookup import invite_at
+from atoll.launcher.config.run_folder import RUNS
 from atoll.launcher.earlier_model import read_note
 from harness import call, parser_of, write_results
 from own_data.tasks import definitions

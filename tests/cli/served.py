@@ -37,13 +37,13 @@ def prepare(run_file: Path, folder: RunFolder) -> None:
     run = read_run_file(run_file)
     service = run.service
     standby = [parse_address(service.standby)] if service.standby else []
-    folder.admit(run.name, [Address("127.0.0.1", service.port), *standby], has_tls=False)
+    folder.create_keys(run.name, [Address("127.0.0.1", service.port), *standby], has_tls=False)
 
 
 def begun(folder: RunFolder, run: SyncerSettings) -> SyncerSettings:
     """Make the folder for a run as its first syncer leaves it."""
-    folder.admit(run.name, [Address("127.0.0.1", 1)], has_tls=False)
-    folder.begin(run)
+    folder.create_keys(run.name, [Address("127.0.0.1", 1)], has_tls=False)
+    folder.save_settings(run)
     return run
 
 

@@ -9,8 +9,8 @@ import pytest
 from atoll.common.protocol.invite import read_invite, write_invite
 from atoll.common.protocol.private import write_private
 from atoll.common.watcher import history_of
+from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import watcher_at
 from cli.served import command
 from syncer.client import SECRET, begun, operators_invite, serving, settings_of, until
 

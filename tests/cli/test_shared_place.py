@@ -17,8 +17,9 @@ from atoll.common.store.log import OtherRun
 from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.log.reader import read_run
 from atoll.common.store.log.writer import begin_run
+from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import RunFolder, watcher_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.syncer import log_thread
 from atoll.syncer.service import SyncerOptions, SyncerService
 from cli.served import atoll, command, served

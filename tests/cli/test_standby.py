@@ -63,7 +63,7 @@ def begun(tmp_path: Path) -> list[object]:
     """Start a run without a standby's address. Returns the command for its syncer."""
     assert command("init", tmp_path / "reef") == 0
     folder = RunFolder(tmp_path / "reef")
-    folder.begin(read_run_file(tmp_path / "reef/reef.toml"))
+    folder.save_settings(read_run_file(tmp_path / "reef/reef.toml"))
     return ["syncer", tmp_path / "reef/reef.toml"]
 
 

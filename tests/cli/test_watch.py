@@ -150,7 +150,7 @@ def prepared(tmp_path: Path) -> tuple[Path, RunFolder]:
     port, folder = free_port(), RunFolder(tmp_path / "reef")
     run_file = tmp_path / "reef.toml"
     run_file.write_text(run_file_text("reef", port, "127.0.0.1", 2))
-    folder.admit("reef", [Address("127.0.0.1", port)], has_tls=True)
+    folder.create_keys("reef", [Address("127.0.0.1", port)], has_tls=True)
     return run_file, folder
 
 

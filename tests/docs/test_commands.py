@@ -22,8 +22,8 @@ import pytest
 
 import forked
 from atoll.common.observe.status import Status
+from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import watcher_at
 from cli.served import LIMIT_S
 from docs.test_pages import ROOT, blocks
 from forked import Process

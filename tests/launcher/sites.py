@@ -17,8 +17,9 @@ import pytest
 from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import Status
 from atoll.common.syncer_client import fetch_status
+from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from cli.served import command, served
 from examples.test_examples import wait_until
 

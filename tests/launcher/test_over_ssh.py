@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 import warm
+from atoll.launcher.config.lookup import folders_here
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import RunFolder, folders_here
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines import engine_at
 from atoll.launcher.node.part import SshTunnel
 from atoll.launcher.node.tunnel import Forward, tunnel_commands
@@ -260,7 +261,7 @@ def test_ctrl_c_during_a_move_loses_nothing(
     for inside in (
         "atoll.launcher.model.export.write_verified",
         "atoll.launcher.config.run_folder.delete_own",
-        "atoll.launcher.config.run_folder.RunFolder.admit",
+        "atoll.launcher.config.run_folder.RunFolder.create_keys",
         "atoll.launcher.model_upload._upload",
     ):
         with patch(inside, side_effect=KeyboardInterrupt):

@@ -56,7 +56,7 @@ def write(path: Path, text: str = "") -> Path:
 
 def new_run(path: str = ".atoll/runs/reef", store: str = "", **places: str) -> RunFolder:
     folder = RunFolder(Path(path))
-    folder.admit("reef", [] if store else [Address("127.0.0.1", 1)], False, store)
+    folder.create_keys("reef", [] if store else [Address("127.0.0.1", 1)], False, store)
     write(folder.places_file, json.dumps([*places.items()]))
     return folder
 

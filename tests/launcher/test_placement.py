@@ -28,7 +28,7 @@ class World:
 
     def __init__(self, root: Path) -> None:
         self.folder = RunFolder(root)
-        self.folder.admit("reef", [Address("127.0.0.1", 1)], has_tls=False)
+        self.folder.create_keys("reef", [Address("127.0.0.1", 1)], has_tls=False)
         self.folder.places_file.parent.mkdir()
         self.folder.places_file.write_text(json.dumps([["syncer", A], ["gate", A], ["gate-2", B]]))
         self.folder.syncer_ran_flag.touch()

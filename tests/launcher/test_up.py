@@ -20,8 +20,9 @@ from atoll.common.observe.status import load_status
 from atoll.common.protocol.invite import Invite
 from atoll.common.syncer_client import ask_to_stop, fetch_status
 from atoll.launcher import model_upload
+from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.ports import free_port
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines.here import Here
 from atoll.launcher.model import weight_files

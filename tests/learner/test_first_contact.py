@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from atoll.common.links.endpoint import endpoint_of
-from atoll.launcher.config.run_folder import invite_at
+from atoll.launcher.config.lookup import invite_at
 from atoll.learner.first_contact import FirstContact
 from launcher.sites import Run, run
 from tensors.test_describe_model import HALVES, checkpoint, layout_of_base

@@ -23,9 +23,7 @@ from atoll.cli.watch import status_line
 from atoll.common.observe.status import outcome_in
 from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import (
-    watcher_at,
-)
+from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.down import ExportOptions, Teardown
 from atoll.launcher.found_run import FoundRun

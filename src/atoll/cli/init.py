@@ -94,7 +94,7 @@ def init(
         )
         (new_folder / run_file_name(name)).write_text(text, encoding="utf-8")
         try:
-            RunFolder(new_folder).admit(name, addresses, _needs_tls(addresses), store)
+            RunFolder(new_folder).create_keys(name, addresses, _needs_tls(addresses), store)
         except AccessError as error:
             raise SettingsError(str(error)) from error
     _print_next_steps(directory, addresses, store, as_json)

@@ -22,12 +22,9 @@ from pathlib import Path
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.places import checked_place
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import (
-    RunFolder,
-    file_of_run,
-    folder_named,
-    invite_at,
-)
+from atoll.launcher.config.lookup import file_of_run, folder_named, invite_at
+from atoll.launcher.config.resume import check_version
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, read_sites
 from atoll.launcher.engines import engine_at
 from atoll.launcher.found_run import FoundRun, found_run
@@ -77,5 +74,5 @@ def _checked_folder(run: str, name: str, root: Path | None) -> RunFolder:
         raise SettingsError(f"there is no file {run}: pass the run's file or name") from None
     if folder.invite.exists() and invite_at(folder.invite).run != name:
         raise SettingsError(f"{folder.root} isn't the folder of run {name!r}: correct --dir")
-    folder.check_version()
+    check_version(folder)
     return folder

@@ -16,7 +16,8 @@ from rich.text import Text
 from atoll.cli import is_users_mistake
 from atoll.cli.headline import HEALTH_COLOURS
 from atoll.cli.output import AsJson, print_json, table_console
-from atoll.launcher.config.run_folder import RunFolder, folders_here
+from atoll.launcher.config.lookup import folders_here
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.overview import Overview, overview_of
 from atoll.launcher.places import in_parallel
 

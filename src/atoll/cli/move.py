@@ -17,7 +17,8 @@ from atoll.common.protocol.invite import INVITE, invite_to, text_of
 from atoll.common.store.log.identity import reserve
 from atoll.common.store.log.moving import move_run
 from atoll.common.store.places import checked_place, store_at
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.lookup import invite_at
+from atoll.launcher.config.run_folder import RunFolder
 
 
 def move(

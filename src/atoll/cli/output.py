@@ -26,7 +26,8 @@ def _run_argument(help_text: str) -> Any:
     def resolve(path: Path) -> Path:
         # Deferred, because --help must be quick.
         from atoll.core.settings import SettingsError
-        from atoll.launcher.config.run_folder import RunFolder, folder_named, folders_here
+        from atoll.launcher.config.lookup import folder_named, folders_here
+        from atoll.launcher.config.run_folder import RunFolder
 
         is_single_word = len(path.parts) == 1
         if not is_single_word or path.is_file() or RunFolder(path).invite.exists():

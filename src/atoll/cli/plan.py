@@ -16,8 +16,8 @@ from atoll.cli.plan_table import show_prediction
 from atoll.cli.quantities import parse_count
 from atoll.core.quality import is_short, outlook
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.lookup import file_of_run
 from atoll.launcher.config.plan_file import read_setup
-from atoll.launcher.config.run_folder import file_of_run
 from atoll.simulator.predict import predict
 from atoll.simulator.prediction import Prediction
 from atoll.simulator.prediction_input import setup_from

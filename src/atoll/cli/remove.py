@@ -21,7 +21,8 @@ from atoll.common.syncer_client import UnreachableError, ask_to_retire, ask_to_r
 from atoll.common.watcher import history_of
 from atoll.core.settings import SettingsError
 from atoll.deleting import delete_file
-from atoll.launcher.config.run_folder import RunFolder, invite_at, watcher_at
+from atoll.launcher.config.lookup import invite_at, watcher_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.syncer.revocations import revoke_in_log
 
 POLL_S = 0.5

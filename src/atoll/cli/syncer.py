@@ -32,8 +32,10 @@ from atoll.common.protocol.addresses import parse_address, refuse_plain_listener
 from atoll.common.store import StoreError
 from atoll.common.syncer_client import fetch_status
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.lookup import invite_at
+from atoll.launcher.config.resume import check_version, resume_run
 from atoll.launcher.config.run_file import ignored_changes
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import read_settings
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import SILENCE_S
@@ -69,12 +71,13 @@ def syncer(
     `atoll init --standby HOST`.
     """
     site.tell_supervisor("joining")  # under `atoll up`, this makes it stop if its supervisor dies
+    from atoll.launcher.config.syncer_options import syncer_options_for
     from atoll.syncer.main import STOPPED, SyncerProcess  # deferred: torch takes seconds
 
     log_to_stderr("info")
     if run_file.is_dir():
         run_file = _settings_file_in(RunFolder(run_file))
-    RunFolder(directory or run_file.parent).check_version()  # first: old settings may be invalid
+    check_version(RunFolder(directory or run_file.parent))  # first: old settings may be invalid
     settings = read_settings(run_file, run_file.stem)
     folder = _folder_of_run(run_file, directory or run_file.parent)
     if standby:
@@ -83,7 +86,7 @@ def syncer(
         settings = _prepare_active(folder, settings, host, port, as_json)
 
     # A standby may start while the store is down, so don't ask the store whether the run is new.
-    options = folder.syncer_options(new=not standby and folder.is_new)
+    options = syncer_options_for(folder, new=not standby and folder.is_new)
     # Where `atoll up` has started this syncer, so that one from an earlier place can't take over.
     options = replace(options, placement=os.environ.get(site.PLACEMENT, ""))
     process = SyncerProcess(
@@ -120,7 +123,7 @@ def _prepare_active(
     if _has_started(folder):
         if sites_connect_directly and (host or port):  # it may listen at another address
             _refuse_second_syncer(folder)
-        settings = _resume_run(folder, settings)
+        settings = _settings_on_resume(folder, settings)
     else:
         settings = _begin_run(
             folder, settings, host or settings.service.host, port or settings.service.port
@@ -139,7 +142,7 @@ def _prepare_standby(
 ) -> SyncerSettings:
     """Return the settings for a standby. `host` and `port` are as for `_prepare_active`."""
     if _has_started(folder):
-        settings = _resume_run(folder, settings)
+        settings = _settings_on_resume(folder, settings)
     elif folder.is_shared:  # the standby's copy of the folder may predate the run's start
         settings = _begin_run(
             folder, settings, host or settings.service.host, port or settings.service.port
@@ -158,9 +161,9 @@ def _has_started(folder: RunFolder) -> bool:
     return folder.resolved.exists()
 
 
-def _resume_run(folder: RunFolder, requested: SyncerSettings) -> SyncerSettings:
+def _settings_on_resume(folder: RunFolder, requested: SyncerSettings) -> SyncerSettings:
     """Return the settings with which the run continues, and say which edits are ignored."""
-    settings = folder.resume(requested)
+    settings = resume_run(folder, requested)
     for sentence in ignored_changes(settings, requested):
         print(sentence, file=sys.stderr)
     return settings
@@ -275,5 +278,5 @@ def _begin_run(folder: RunFolder, settings: SyncerSettings, host: str, port: int
         listen(host, port).close()
     except OSError as error:
         raise SettingsError(str(error)) from error
-    folder.begin(settings)
+    folder.save_settings(settings)
     return settings

@@ -31,10 +31,8 @@ from atoll.cli.up_run_file import (
     without_unset,
 )
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import (
-    RunFolder,
-    folder_named,
-)
+from atoll.launcher.config.lookup import folder_named
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.request import LaunchRequest
 

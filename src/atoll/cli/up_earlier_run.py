@@ -26,10 +26,8 @@ import typer
 from atoll.cli.down import take_down, warn
 from atoll.cli.up_run_file import RunSource
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import (
-    RunFolder,
-    invite_at,
-)
+from atoll.launcher.config.lookup import invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
 from atoll.launcher.down import ExportOptions
 from atoll.launcher.earlier_model import NOTE, last_fetched, record_new_start

@@ -24,9 +24,7 @@ from atoll.common.observe.status import is_at_rest, outcome_in
 from atoll.core import problems
 from atoll.core.explain import Audience, explain
 from atoll.core.states import Outcome
-from atoll.launcher.config.run_folder import (
-    folder_named,
-)
+from atoll.launcher.config.lookup import folder_named
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.core import EXIT_CODES
 from atoll.launcher.health import REPEAT, best_checkpoint

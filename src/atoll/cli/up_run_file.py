@@ -17,12 +17,8 @@ from typing import Any
 import tomli_w
 
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import (
-    RunFolder,
-    file_of_run,
-    folder_named,
-    run_file_name,
-)
+from atoll.launcher.config.lookup import file_of_run, folder_named
+from atoll.launcher.config.run_folder import RunFolder, run_file_name
 from atoll.launcher.config.sites import SitesFile, read_sites
 from atoll.launcher.engines import kind_of
 from atoll.launcher.outputs import numbered_paths

@@ -41,7 +41,8 @@ from atoll.common.observe.status import Status, worded_for
 from atoll.common.watcher import Poll, Watcher, dashboard_address, history_of
 from atoll.core.explain import Audience
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import RunFolder, watcher_at
+from atoll.launcher.config.lookup import watcher_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.overview import monitoring
 
 SITE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}

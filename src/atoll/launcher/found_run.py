@@ -26,7 +26,8 @@ from atoll.common.links.endpoint import find_invite
 from atoll.common.protocol.invite import Invite
 from atoll.common.watcher import Watcher
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_folder import RunFolder, folders_here, invite_at
+from atoll.launcher.config.lookup import folders_here, invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.answers import operators_invite
 from atoll.launcher.engines.calls import EngineError, printable

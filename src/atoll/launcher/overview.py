@@ -18,7 +18,8 @@ from atoll.common.observe.status import Status
 from atoll.common.syncer_client import RefusedHereError
 from atoll.common.watcher import Poll, Watcher
 from atoll.core.reasons import ENDED
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.lookup import invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import POLL_S
 from atoll.launcher.engines.calls import EngineError

@@ -28,8 +28,9 @@ from atoll.common.syncer_client import RefusedHereError
 from atoll.common.watcher import Watcher
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file
+from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.ports import LOOPBACK, free_port
-from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.part import Part
 from atoll.launcher.node.tunnel import Forward

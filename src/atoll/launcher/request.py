@@ -27,10 +27,12 @@ from atoll.common.store.places import checked_place, is_bucket
 from atoll.common.syncer_client import has_syncer
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.deleting import delete_file
+from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.new_folder import refuse_taken
 from atoll.launcher.config.ports import LOOPBACK, free_port
+from atoll.launcher.config.resume import resume_run
 from atoll.launcher.config.run_file import read_run_file
-from atoll.launcher.config.run_folder import RUNS, RunFolder, invite_at
+from atoll.launcher.config.run_folder import RUNS, RunFolder
 from atoll.launcher.config.sites import SYNCER, SitesFile, SiteTable
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import USE_BUCKET
@@ -216,11 +218,11 @@ class LaunchRequest:
         addresses = [parse_address(address) if address else Address(LOOPBACK, syncer.port or 1)]
         has_tls = not self.store and (has_remote_parts or bool(address))
         if not folder.invite.exists():  # a new run: create its keys and its invite
-            folder.admit(self.file.name, [] if self.store else addresses, has_tls, self.store)
+            folder.create_keys(self.file.name, [] if self.store else addresses, has_tls, self.store)
         if folder.resolved.exists():  # the run has saved settings: check the new ones against them
-            folder.resume(settings)
+            resume_run(folder, settings)
         else:
-            folder.begin(settings)
+            folder.save_settings(settings)
         if has_tls:  # an existing run may have been local so far, or had another address
             self._enable_tls(addresses)
         folder.places_file.parent.mkdir(exist_ok=True)

@@ -37,7 +37,8 @@ from atoll.common.watcher import Poll, Watcher, dashboard_address
 from atoll.core.events import SitesListed
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file
-from atoll.launcher.config.run_folder import RUNS, invite_at
+from atoll.launcher.config.lookup import invite_at
+from atoll.launcher.config.run_folder import RUNS
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import (
     ANSWER_S,

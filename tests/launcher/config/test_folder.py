@@ -14,6 +14,7 @@ from atoll.common.store.log.reader import blobs_of
 from atoll.common.store.log.writer import begin_run
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.ports import LOOPBACK, free_port
+from atoll.launcher.config.resume import resume_run
 from atoll.launcher.config.run_file import parse, read_run_file, to_plain
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.syncer.settings import SyncerSettings
@@ -38,7 +39,7 @@ def test_resumed_run_takes_new_service_settings_but_keeps_its_address(
     prepared: tuple[RunFolder, SyncerSettings],
 ) -> None:
     folder, run_file = prepared
-    again = folder.resume(run_file.with_table("service", keep_snapshots=5, port=1))
+    again = resume_run(folder, run_file.with_table("service", keep_snapshots=5, port=1))
     assert again == run_file.with_table("service", keep_snapshots=5)
     assert read_run_file(folder.resolved) == again
 
@@ -47,21 +48,23 @@ def test_run_is_new_until_a_syncer_has_started_it(
     prepared: tuple[RunFolder, SyncerSettings],
 ) -> None:
     folder, run_file = prepared
-    assert folder.resume(run_file) == run_file and folder.is_new, "whoever prepared it was killed"
+    assert resume_run(folder, run_file) == run_file and folder.is_new, (
+        "whoever prepared it was killed"
+    )
     begin_run(blobs_of(folder.state, run_file.name), run_file.name, {})
-    assert folder.resume(run_file) == run_file and not folder.is_new
+    assert resume_run(folder, run_file) == run_file and not folder.is_new
     (folder.tapes / "syncer.tape").touch()
     shutil.rmtree(folder.state / run_file.name)
-    assert folder.resume(run_file) == run_file and not folder.is_new, "its state is lost"
+    assert resume_run(folder, run_file) == run_file and not folder.is_new, "its state is lost"
 
 
 def test_shares_can_be_set_later(prepared: tuple[RunFolder, SyncerSettings]) -> None:
     folder, run_file = prepared
     plain = to_plain(run_file)
     own = {"dataset_items": 0, "lease_items": 0}
-    folder.begin(parse(plain := {**plain, "run": plain["run"] | own}))
+    folder.save_settings(parse(plain := {**plain, "run": plain["run"] | own}))
     changed = parse({**plain, "run": plain["run"] | {"data": "non-iid", "shares": {"site-a": 3}}})
-    assert folder.resume(changed) == changed == read_run_file(folder.resolved)
+    assert resume_run(folder, changed) == changed == read_run_file(folder.resolved)
 
 
 def test_budget_can_only_be_raised_even_after_the_end(
@@ -74,13 +77,13 @@ def test_budget_can_only_be_raised_even_after_the_end(
         return parse({**plain, "run": {**plain["run"], "budget_tokens": tokens}})
 
     longer = with_budget(3 * 10**9)
-    assert folder.resume(longer) == longer == read_run_file(folder.resolved)
+    assert resume_run(folder, longer) == longer == read_run_file(folder.resolved)
     with pytest.raises(SettingsError, match="budget_tokens: 3,000,000,000 in the run"):
-        folder.resume(run_file)
+        resume_run(folder, run_file)
     folder.report.write_text("{}")
-    folder.resume(longer)
+    resume_run(folder, longer)
     assert folder.report.exists()
-    folder.resume(with_budget(4 * 10**9))
+    resume_run(folder, with_budget(4 * 10**9))
     assert not folder.report.exists(), "it was of the end before"
 
 
@@ -89,7 +92,7 @@ def test_a_merge_can_need_fewer_learners_later(prepared: tuple[RunFolder, Syncer
     folder, run_file = prepared
     plain = to_plain(run_file)
     changed = parse({**plain, "protocol": {**plain["protocol"], "K": 2}})
-    assert folder.resume(changed) == changed == read_run_file(folder.resolved) != run_file
+    assert resume_run(folder, changed) == changed == read_run_file(folder.resolved) != run_file
 
 
 def test_all_commands_refuse_a_folder_of_another_version(
@@ -123,17 +126,17 @@ def test_settings_stay_unchanged_if_the_disk_is_full(
     folder, run_file = prepared
     changed = run_file.with_table("service", keep_snapshots=3)
     with pytest.raises(OSError, match="too large"), no_room():
-        folder.resume(changed)
+        resume_run(folder, changed)
     assert read_run_file(folder.resolved) == run_file
-    assert folder.resume(changed) == changed
+    assert resume_run(folder, changed) == changed
     assert read_run_file(folder.resolved) == changed
 
 
 def test_longer_run_skips_the_same_steps_of_an_earlier_one(tmp_path: Path) -> None:
     folder, short = RunFolder(tmp_path), parse({"run": {"run": "reef", "budget_steps": 1000}})
-    folder.begin(short.with_table("run", done_before=0.6))
-    assert folder.resume(short).run.done_before == 0.6
-    assert folder.resume(short.with_table("run", budget_steps=2000)).run.done_before == 0.3
+    folder.save_settings(short.with_table("run", done_before=0.6))
+    assert resume_run(folder, short).run.done_before == 0.6
+    assert resume_run(folder, short.with_table("run", budget_steps=2000)).run.done_before == 0.3
 
 
 def test_two_runs_that_draw_the_same_port_get_different_ones(

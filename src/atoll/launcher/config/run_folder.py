@@ -18,13 +18,12 @@ A *part* is the syncer or a site, as started by the launcher. `atoll up` puts th
 
 A run's folder goes through these calls:
 
-    admit              creates the keys and the invite, which has the run's ID
-    begin              records the settings in run.toml
-    resume             on each later start, checks the run file against that record
-    reset_for_new_id   if the log is lost, prepares for another `admit`
+    create_keys        creates the secret, the certificate and the invite, which has the run's ID
+    save_settings      writes run.toml. On later starts, `resume.py` checks the run file against it
+    reset_for_new_id   if the log is lost, prepares for another `create_keys`
     delete             removes the files that Atoll wrote
 
-The functions after the class find a run's folder, invite or log from a command's argument.
+`lookup.py` finds a run's folder from a command's argument.
 """
 
 from __future__ import annotations
@@ -35,13 +34,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-import msgspec
-
-from atoll.common.links import LinkError
-from atoll.common.links.endpoint import find_invite
-from atoll.common.observe.account import Account
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import (
@@ -53,34 +46,21 @@ from atoll.common.protocol.invite import (
     text_of,
     write_invite,
 )
-from atoll.common.protocol.passes import ANYBODY, Role, Secret, new_secret, presented
+from atoll.common.protocol.passes import Secret, new_secret, presented
 from atoll.common.protocol.private import replace_private, write_private
-from atoll.common.protocol.tls import make_certificate, server_context, write_credentials
+from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.common.store.disk import write_whole
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log.identity import check_run, reserve
 from atoll.common.store.log.reader import blobs_of, check_first_entry, has_begun
 from atoll.common.store.places import address_of, store_at
-from atoll.common.watcher import Watcher
-from atoll.core.settings import BUDGET_KEYS, SettingsError
+from atoll.core.settings import SettingsError
 from atoll.deleting import IN_RUN_FOLDER, TIED_TO_RUN_ID, delete_file, delete_if_empty, delete_own
 from atoll.launcher.config.run_file import (
-    SYNCER_KEYS,
-    differences,
-    read_run_file,
     write_resolved,
 )
 from atoll.syncer.settings import SyncerSettings
 
-if TYPE_CHECKING:
-    from atoll.syncer.service import SyncerOptions
-
-PROTOCOL_MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
-"""The keys of [protocol] that may change when a run is resumed."""
-RUN_MAY_CHANGE = ("data", "shares", "max_held_s", "patience_s")
-"""The keys of [run] that may change when a run is resumed."""
-CHECKED_ON_RESUME = tuple(key for key in SYNCER_KEYS if key not in ("job", "service"))
-"""The tables and top-level keys in which a resumed run may only have the changes above."""
 RUNS = Path(".atoll", "runs")
 """Where `atoll up` puts run folders, relative to the working folder."""
 
@@ -91,7 +71,7 @@ class FolderBusyError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class RunFolder:
-    """The paths in a run folder. `admit` and `begin` create a run, and `resume` continues it."""
+    """The paths in a run folder, which may not exist yet."""
 
     root: Path
 
@@ -176,9 +156,7 @@ class RunFolder:
 
     @property
     def earlier_model(self) -> Path:
-        """A file with the path of the model that this run continues. It exists until the syncer has
-        received that model.
-        """
+        """A file with the path of the model that this run continues, until the syncer has it."""
         return self.root / "up" / "earlier-model"
 
     @property
@@ -235,8 +213,9 @@ class RunFolder:
     # ------------------------------------------------------------ the run's identity
 
     def own_secret(self) -> Secret:
-        """Read the run's secret, which grants full access. Raises SettingsError if it is missing or
-        doesn't match the invite.
+        """Read the run's secret, which grants full access.
+
+        Raises SettingsError if it is missing or doesn't match the invite.
         """
         if not self.secret.exists():
             raise SettingsError(
@@ -271,9 +250,9 @@ class RunFolder:
         return [*self.earlier_ids, *filter(None, [self.run_id])]
 
     def reset_for_new_id(self) -> None:
-        """Delete the run's keys and settings, so that `admit` can give the run a new ID.
+        """Delete the run's keys and settings, so that `create_keys` can give the run a new ID.
 
-        The ID is first added to `earlier_ids`. If the current ID is found there, this call was
+        The old ID is first added to `earlier_ids`. So if `run_id in earlier_ids`, this call was
         interrupted and has to be repeated.
         """
         write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
@@ -295,23 +274,12 @@ class RunFolder:
         return self.invite.exists() and bool(read_invite(self.invite).store)
 
     def blobs(self) -> Blobs:
-        """The store that holds the run's log. Raises OtherRun if another run has replaced it."""
+        """Open the run's log. Raises OtherRun if another run has replaced it."""
         invite = read_invite(self.invite)
         blobs = blobs_of(self.place, invite.run)
         check_run(blobs, invite.run_id)
         check_first_entry(blobs)
         return blobs
-
-    def check_version(self) -> None:
-        """Raise if the run was begun by a version of Atoll whose runs this version doesn't read.
-
-        A bucket or shared folder may be down, so its log is only checked when it is read.
-        """
-        if not self.invite.exists():
-            return
-        invite = invite_at(self.invite)
-        if not invite.store:
-            check_first_entry(blobs_of(self.state, invite.run))
 
     @property
     def is_new(self) -> bool:
@@ -321,12 +289,12 @@ class RunFolder:
         new, because a syncer would then silently start the run from scratch.
         """
         has_tapes = self.tapes.is_dir() and any(self.tapes.iterdir())
-        is_set_up = self.tapes.is_dir()  # `begin` creates that folder
+        is_set_up = self.tapes.is_dir()  # `save_settings` creates that folder
         return is_set_up and not has_tapes and not has_begun(self.blobs())
 
     # ------------------------------------------------------------ from creation to deletion
 
-    def admit(
+    def create_keys(
         self, run: str, addresses: Sequence[Address], has_tls: bool, store: str = ""
     ) -> Invite:
         """Create the secret, certificate and invite for a new run. Nothing is overwritten.
@@ -356,74 +324,11 @@ class RunFolder:
         """Replace `run.invite` atomically."""
         replace_private(self.invite, text_of(invite))
 
-    def begin(self, settings: SyncerSettings) -> None:
+    def save_settings(self, settings: SyncerSettings) -> None:
         """Write `run.toml`, and create the subfolders."""
         for folder in (self.root / "logs", self.state, self.tapes):
             folder.mkdir(parents=True, exist_ok=True)
         write_resolved(self.resolved, settings)
-
-    def resume(self, asked: SyncerSettings) -> SyncerSettings:
-        """Return the settings with which to continue the run, given those `asked` for in the run
-        file.
-
-        Raises SettingsError if a setting has changed that must not. The budget may be raised, even
-        after the run has ended. The keys in `PROTOCOL_MAY_CHANGE` and `RUN_MAY_CHANGE`, [job] and
-        [service] may change too, but the syncer keeps its addresses because they are in the
-        invites.
-        """
-        self.check_version()
-        saved = read_run_file(self.resolved)
-        old_run, old_service = saved.run, saved.service
-        # These two describe the earlier run whose model this one continues. `atoll up` sets them,
-        # so the run file doesn't have them.
-        asked = asked.with_table(
-            "run", done_before=old_run.done_before, training_before=old_run.training_before
-        )
-        asked = asked.with_table(
-            "service", host=old_service.host, port=old_service.port, standby=old_service.standby
-        )
-        is_longer = asked.run.unit == old_run.unit and asked.run.budget > old_run.budget
-        forbidden = [
-            change
-            for change in differences(saved, asked, CHECKED_ON_RESUME)
-            if not _may_change(change.key, is_longer)
-        ]
-        if forbidden:
-            raise SettingsError(
-                f"the run in {self.root} has different settings from the run file: "
-                f"{'; '.join(map(str, forbidden))}. These can't change once a run has started: "
-                "restore them, or start a new run in another folder"
-            )
-        if is_longer:
-            delete_file(self.report)  # the run continues, so the report is outdated
-            continues_unfinished_run = old_run.share_skipped != 0
-            if old_run.budget and continues_unfinished_run:
-                # `done_before` is the fraction of the budget that an earlier run has trained. The
-                # 400 steps that were 0.4 of 1,000 are 0.2 of 2,000.
-                done_before = old_run.done_before * old_run.budget / asked.run.budget
-                asked = asked.with_table("run", done_before=done_before)
-        if asked != saved:
-            self.begin(asked)  # rewrites `run.toml`
-        return asked
-
-    def syncer_options(self, new: bool) -> SyncerOptions:
-        """The options for starting this run's syncer. `new` says whether it begins the run."""
-        from atoll.syncer.service import SyncerOptions  # deferred: only a syncer needs it
-
-        has_tls = self.certificate.exists()
-        earlier = Account()
-        if self.earlier_account.exists():
-            earlier = msgspec.json.decode(self.earlier_account.read_bytes(), type=Account)
-        return SyncerOptions(
-            self.place,
-            self.own_secret(),
-            new,
-            tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
-            tapes=self.tapes,
-            uses_mailbox=self.is_shared,  # exchange messages as files in the store
-            scratch=self.root.absolute(),
-            earlier=earlier,
-        )
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -473,74 +378,6 @@ class RunFolder:
         return others
 
 
-def _may_change(key: str, is_longer: bool) -> bool:
-    """Whether a resumed run may change the setting `key`, such as "protocol.K".
-
-    `is_longer` says whether its budget has been raised.
-    """
-    key_in_run = key.removeprefix("run.")
-    if key_in_run in BUDGET_KEYS and is_longer:
-        return True
-    if key_in_run.partition(".")[0] in RUN_MAY_CHANGE:  # this includes keys like "shares.a"
-        return True
-    return key.removeprefix("protocol.") in PROTOCOL_MAY_CHANGE
-
-
 def run_file_name(run: str) -> str:
     """The name of the run file in a run's folder. It can't be `run.toml`, which Atoll writes."""
     return f"{run}.toml" if run != "run" else "my-run.toml"
-
-
-def folder_named(name: str) -> RunFolder:
-    """The folder of the run with this name."""
-    return RunFolder(RUNS / name)
-
-
-def file_of_run(run: str, directory: Path | None) -> Path | None:
-    """Find the run file for an argument that is a file, a run's name or a run's folder.
-
-    `directory` replaces the default folder of a run with that name. Returns None if there is no
-    such file.
-    """
-    folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
-    in_folders = [folder.run_file for folder in folders if folder.invite.exists()]
-    candidates = (Path(run), Path(f"{run}.toml"), *in_folders)
-    return next((path for path in candidates if path.is_file()), None)
-
-
-def folders_here() -> list[RunFolder]:
-    """The folders of the runs that were created in the working folder, with `up` or `init`."""
-    roots = [root for parent in (RUNS, Path("runs"), Path()) for root in sorted(parent.glob("*/"))]
-    # os.path doesn't raise for another user's folder.
-    return [folder for folder in map(RunFolder, roots) if os.path.exists(folder.secret)]  # noqa: PTH110
-
-
-def invite_at(path: Path) -> Invite:
-    """Read the invite from a file, run folder or bucket. If the folder contains the run's secret,
-    the invite gets operator rights.
-    """
-    try:
-        invite, secret = find_invite(path), RunFolder(path).secret
-        if secret.exists():
-            invite = invite.with_pass(read_secret(secret), ANYBODY, Role.OPERATOR)
-        return invite
-    except (AccessError, LinkError) as error:
-        raise SettingsError(str(error)) from error
-
-
-def watcher_at(run: Path) -> Watcher:
-    """Create a `Watcher`, which polls the status of the run with this invite or folder."""
-    invite = invite_at(run)
-    return Watcher(invite, None if invite.store else store_of(run))  # a store may be down for now
-
-
-def store_of(run: Path) -> Blobs | None:
-    """The store that holds a run's log, given its invite or folder. None without a shared store."""
-    if run.is_dir():
-        return RunFolder(run).blobs()
-    invite = invite_at(run)
-    if not invite.store:
-        return None
-    blobs = store_at(invite.store)
-    check_run(blobs, invite.run_id)
-    return blobs

@@ -21,7 +21,7 @@ from atoll.common.links import LinkBrokenError, LinkError
 from atoll.common.protocol.invite import Invite
 from atoll.common.syncer_client import UnreachableError, ask_to_stop, tell_evaluation
 from atoll.common.watcher import Watcher
-from atoll.launcher.config.run_folder import invite_at
+from atoll.launcher.config.lookup import invite_at
 from atoll.learner.follower import Follower, follow_run
 from atoll.tensors.describe import describe
 from atoll.threads import thread_pool

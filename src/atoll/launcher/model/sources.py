@@ -42,8 +42,9 @@ from atoll.common.store.log.versions import stored_model
 from atoll.common.syncer_client import fetch_status
 from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING, INITIAL
+from atoll.launcher.config.lookup import invite_at, run_log_at
 from atoll.launcher.config.run_file import read_run_file
-from atoll.launcher.config.run_folder import RunFolder, invite_at, store_of
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.model.parameters import NotPublishedError, Parameters
 from atoll.launcher.model.tensor_reader import TensorReader
 from atoll.learner.first_contact import OTHER_INVITE, FirstContact
@@ -69,9 +70,7 @@ def parameters_at(run_path: Path, snapshot: int | None = None, fp32: bool = Fals
     phase = status.get("phase")  # None if no syncer was asked, or none has answered
     # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
     prefers_log = phase in (None, FINISHING, ENDED)
-    # `store_of` opens the log in the run's folder or shared store. It is None if `run_path` is
-    # only an invite file, and the log is on the syncer's disk.
-    blobs = store_of(run_path) if prefers_log else None
+    blobs = run_log_at(run_path) if prefers_log else None  # None if we can't read the log here
     if blobs is not None:
         phrase = training_in_model(status or load_history(blobs).status)
         return replace(from_store(invite, run_path, blobs, fp32), training_in_model=phrase)

@@ -49,7 +49,7 @@ def supervise_syncer(part: Part, home: Path) -> ExitReason:
         for name, text in part.files.items():
             (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
             replace_private(folder.root / name, text.encode())
-    folder.begin(parse(tomllib.loads(part.settings)))
+    folder.save_settings(parse(tomllib.loads(part.settings)))
     program = SyncerProgram(part, folder)
     if part.max_alone_s and not part.keeps_serving:
         new_thread("needless", program.stop_when_unused, on_crash=exit_on_crash).start()
