@@ -209,7 +209,7 @@ def test_only_the_hooks_import_the_guesses() -> None:
         for _, name in rules.imported_names(parse(path))
         if name.startswith(guesses)
     }
-    assert imports == {("atoll.launcher.up", f"{guesses}.command.data_source")}
+    assert imports == {("atoll.launcher.site_list", f"{guesses}.command.data_source")}
 
 
 def test_modules_import_each_other_in_no_circle() -> None:

@@ -14,9 +14,12 @@ from atoll.core.plans import Plan
 from atoll.core.received import NOTHING, Received
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import causes_of
+from atoll.launcher.actions import Fail, Observation, PartAction
 from atoll.launcher.config.sites import SYNCER, SiteTable
-from atoll.launcher.core import EXIT_CODES, Fail, LaunchCore, Observation, PartAction
+from atoll.launcher.core import EXIT_CODES, LaunchCore
+from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part, PartState
+from atoll.launcher.what_to_start import parts_to_start, unreported_finishes, without_finished_sites
 from atoll.simulator.network import SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, World
@@ -145,9 +148,9 @@ class JobWorld(World):
             self.run_for(POLL_S)
         self._wants_up = False
         parts = {SYNCER: SYNCER_PART} | {name: self.sites[name].part for name in self.listed}
-        core = LaunchCore(parts, is_new=False)
+        core = LaunchCore(KnownRun(parts, is_new=False))
         core.handle(self._look(core))
-        if not core.has_ended:
+        if not core.known.has_ended:
             self._start_sites(core)
         until_s = self.clock.now_s + LONGEST_S
         while core.stage != "over":
@@ -166,32 +169,32 @@ class JobWorld(World):
 
     def _start_sites(self, core: LaunchCore) -> None:
         has_own_data = len({self.sites[name].plan.job.data.source for name in self.listed}) > 1
-        due = core.parts_to_start()
-        for action in core.unreported_finishes(due):
+        due = parts_to_start(core.known)
+        for action in unreported_finishes(core.known, due):
             self._carry_out(action)
-        if due or core.is_suspended:
+        if due or core.known.is_suspended:
             self.syncer.tell(ev.SitesListed(tuple(self.listed), has_own_data))
         for name in sorted({*self.names} - {*self.listed}):
             self.sites[name].lose()
             self.syncer.tell(ev.RetireAsked(name))
-        core.status = self.status()
-        for part in core.without_finished_sites(due):
+        core.known.status = self.status()
+        for part in without_finished_sites(core.known, due):
             site = self.sites[part.name]
             site.is_lost = False
             site.launch(
                 max(site.machine.comes_s, self.clock.now_s + LOAD_S * bool(self.clock.now_s))
             )
-            core.started.append(part.name)
-            core.states[part.name] = site.state
+            core.known.started.append(part.name)
+            core.known.states[part.name] = site.state
         core.await_sites(self.clock.now_s)
         core.stage, core.awaited_sites = "following", {}  # or a site that is lost at once ends `up`
 
     def _look(self, core: LaunchCore) -> Observation:
-        states = {name: self.sites[name].state for name in core.sites}
+        states = {name: self.sites[name].state for name in core.known.sites}
         states[SYNCER] = PartState("running", SYNCER_PART.stamp)
         if self.syncer.alive:
             return Observation(self.clock.now_s, self.status(), "", {"here": states})
-        return Observation(self.clock.now_s, core.status, "no answer", {"here": states})
+        return Observation(self.clock.now_s, core.known.status, "no answer", {"here": states})
 
     def _carry_out(self, action: PartAction) -> None:
         site = self.sites[action.name]

@@ -8,22 +8,15 @@ import pytest
 
 from atoll.core import problems
 from atoll.core.explain import Audience, explain
+from atoll.launcher.actions import Action, Fail, Observation, PartAction, Show
 from atoll.launcher.config.sites import SiteTable
-from atoll.launcher.core import (
-    ANSWER_S,
-    EXIT_CODES,
-    SILENT_S,
-    UNREACHABLE_S,
-    Action,
-    Fail,
-    LaunchCore,
-    Observation,
-    PartAction,
-    Show,
-)
+from atoll.launcher.core import EXIT_CODES, UNREACHABLE_S, LaunchCore
 from atoll.launcher.health import STALE_S
+from atoll.launcher.known_run import SILENT_S, KnownRun
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.state import NodeState
+from atoll.launcher.timeouts import ANSWER_S
+from atoll.launcher.what_to_start import parts_to_start, unreported_finishes
 
 RUNNING = PartState("running", node=NodeState("running", has_stepped=True))
 LOADING = PartState("running", node=NodeState("starting"))
@@ -39,7 +32,8 @@ class Up:
     def __init__(self, stage: Any) -> None:
         parts = {name: Part("reef", SiteTable(name=name, on=on)) for name, on in PLACES.items()}
         self.states = dict.fromkeys(parts, RUNNING)
-        self.core = LaunchCore(parts, states=dict(self.states), started=list(parts), stage=stage)
+        self.core = LaunchCore(KnownRun(parts, states=dict(self.states), started=list(parts)))
+        self.core.stage = stage
         if stage == "sites":
             self.core.await_sites(0.0)
         self.now_s, self.silent_s, self.silent = 0.0, 0.0, set[str]()
@@ -64,14 +58,14 @@ def status(phase: str = "training", *stepped: str, **more: Any) -> Any:
 
 
 def test_only_parts_that_are_not_running_as_wanted_are_due() -> None:
-    core = Up("syncer").core
-    core.states = {name: PartState("running", part.stamp) for name, part in core.parts.items()}
-    assert core.parts_to_start() == []
-    core.states["a"] = core.states["a"]._replace(phase="over")
-    core.states["b"] = core.states["b"]._replace(stamp="older")
-    assert [part.name for part in core.parts_to_start()] == ["b"]
-    del core.states["syncer"]
-    assert [part.name for part in core.parts_to_start()] == ["syncer", "a", "b"]
+    known = Up("syncer").core.known
+    known.states = {name: PartState("running", part.stamp) for name, part in known.parts.items()}
+    assert parts_to_start(known) == []
+    known.states["a"] = known.states["a"]._replace(phase="over")
+    known.states["b"] = known.states["b"]._replace(stamp="older")
+    assert [part.name for part in parts_to_start(known)] == ["b"]
+    del known.states["syncer"]
+    assert [part.name for part in parts_to_start(known)] == ["syncer", "a", "b"]
 
 
 def test_syncer_may_take_long_to_start_but_not_to_answer() -> None:
@@ -110,18 +104,18 @@ def test_site_that_fails_after_it_has_trained_is_shown_once_and_the_run_goes_on(
 
 
 def test_problem_of_several_sites_is_explained_once() -> None:
-    core, problem = Up("following").core, problems.SameBatches("a", "b")
-    first, second = (core.explain_once(problems.encode(problem), name) for name in "ab")
-    assert first == explain(problem, Audience("up", core.repeat))
+    known, problem = Up("following").core.known, problems.SameBatches("a", "b")
+    first, second = (known.explain_once(problems.encode(problem), name) for name in "ab")
+    assert first == explain(problem, Audience("up", known.repeat))
     assert second and first not in second
 
 
 def test_run_that_the_syncer_has_stopped_gets_one_message_with_advice_for_up() -> None:
     up, problem = Up("sites"), problems.SameBatches("a", "b")
-    up.core.last_event_at = 0.0
+    up.core.notices.show_events_after(0.0)
     stopped = status(stopped_why="by hand", stopped_problem=problems.encode(problem))
     stopped["events"] = [(1.0, "stopped", "", "the same problem")]
-    why = f"the run is stopped: {explain(problem, Audience('up', up.core.repeat))}"
+    why = f"the run is stopped: {explain(problem, Audience('up', up.core.known.repeat))}"
     assert up.see(1, stopped, a=FAILED, b=FAILED) == [Fail("", why)]
 
 
@@ -181,23 +175,23 @@ def test_syncer_is_told_of_a_loop_that_has_ended_while_it_was_away() -> None:
 
 
 def test_finished_site_starts_again_if_no_other_is_left_to_train_the_rest() -> None:
-    core = Up("syncer").core
-    core.states = {name: PartState("over", part.stamp) for name, part in core.parts.items()}
-    assert core.parts_to_start() == []
-    core.states["syncer"] = core.states["syncer"]._replace(phase="running")
-    assert [part.name for part in core.parts_to_start()] == ["a", "b"]
+    known = Up("syncer").core.known
+    known.states = {name: PartState("over", part.stamp) for name, part in known.parts.items()}
+    assert parts_to_start(known) == []
+    known.states["syncer"] = known.states["syncer"]._replace(phase="running")
+    assert [part.name for part in parts_to_start(known)] == ["a", "b"]
 
 
 def test_finished_site_starts_again_in_a_suspended_run_while_another_is_queued() -> None:
-    core = Up("syncer").core
-    core.states = {name: PartState("running", part.stamp) for name, part in core.parts.items()}
-    core.states["a"] = core.states["a"]._replace(phase="over", node=NodeState(finished_steps=9))
-    core.states["b"] = core.states["b"]._replace(phase="waiting")
-    core.status = status("training")
-    assert core.parts_to_start() == []
-    assert core.unreported_finishes([core.parts["a"]]) == [PartAction("finish", "a")]
-    core.status = status("suspended")
-    assert core.parts_to_start() == [core.parts["a"]]
+    known = Up("syncer").core.known
+    known.states = {name: PartState("running", part.stamp) for name, part in known.parts.items()}
+    known.states["a"] = known.states["a"]._replace(phase="over", node=NodeState(finished_steps=9))
+    known.states["b"] = known.states["b"]._replace(phase="waiting")
+    known.status = status("training")
+    assert parts_to_start(known) == []
+    assert unreported_finishes(known, [known.parts["a"]]) == [PartAction("finish", "a")]
+    known.status = status("suspended")
+    assert parts_to_start(known) == [known.parts["a"]]
 
 
 def test_syncer_that_is_restarting_is_awaited_because_the_run_may_be_complete() -> None:
@@ -232,6 +226,6 @@ def test_run_whose_syncers_machine_is_gone_is_unknown_until_the_other_sites_have
     up.see(1, status())
     up.silent = {"here"}
     up.see(STALE_S + 1)
-    assert up.core.status["health"]["state"] == "unknown"
+    assert up.core.known.status["health"]["state"] == "unknown"
     assert not any(isinstance(action, Fail) for action in up.see(SILENT_S + 1))
     assert isinstance(up.see(1, b=FAILED)[-1], Fail)

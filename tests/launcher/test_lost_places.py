@@ -8,9 +8,9 @@ from typing import NoReturn
 
 import pytest
 
+from atoll.launcher.actions import PartAction
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
-from atoll.launcher.core import PartAction
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.found_run import FoundRun
@@ -31,7 +31,7 @@ def test_site_that_cannot_be_stopped_does_not_fail_a_finished_run(
 ) -> None:
     file = sites_in({"run": {"run": "reef"}, "site": [{"name": "box", "on": ON, "command": "a"}]})
     launch = Launch(LaunchRequest(file, RunFolder(tmp_path)))
-    launch.core.parts["box"] = Part("reef", file.sites[0])
+    launch.known.parts["box"] = Part("reef", file.sites[0])
     monkeypatch.setattr(Ssh, "stop", refuse)
     launch._carry_out(PartAction("stop", "box"))
     assert [incident.name for incident in launch.progress.incidents] == ["box"]

@@ -80,7 +80,7 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
 ) -> None:
     # b's machine stops answering in the middle of the run, and `up` ends without it.
     Path("train.py").write_text(Path("train.py").read_text() + LOCKS_US_OUT)
-    monkeypatch.setattr("atoll.launcher.core.SILENT_S", 1.0)
+    monkeypatch.setattr("atoll.launcher.known_run.SILENT_S", 1.0)
     up = (*UP, "--steps", 800, "--", "python", "train.py")
     assert command(*up) == 0
     assert "ssh://b doesn't answer" in capsys.readouterr().err

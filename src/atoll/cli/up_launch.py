@@ -42,10 +42,10 @@ def launch_and_show(request: LaunchRequest, as_json: bool, opens_dashboard: bool
         confirm_rescue(error)
         launched = Launch(replace(launched.request, may_lose_log=True))
         _show_until_interrupted(launched, as_json, opens_dashboard)
-    core = launched.core
-    outcome = core.outcome or outcome_in(core.status)
+    known = launched.known
+    outcome = launched.core.outcome or outcome_in(known.status)
     _print_result(launched, outcome, as_json)
-    if outcome or core.has_ended:
+    if outcome or known.has_ended:
         raise typer.Exit(EXIT_CODES[outcome])
 
 
@@ -54,13 +54,13 @@ def _show_until_interrupted(launched: Launch, as_json: bool, opens_dashboard: bo
     try:
         show_run(launched.run(), as_json, launched if opens_dashboard else None)
     except KeyboardInterrupt:
-        name, core = launched.name, launched.core
-        if core.has_ended:
+        name, known = launched.name, launched.known
+        if known.has_ended:
             warn(f"run {name!r} is over. To fetch its model: {_down_command(launched)}")
-        elif core.stage == "syncer":  # the syncer is still starting
+        elif launched.core.stage == "syncer":  # the syncer is still starting
             warn(f"run {name!r} isn't up yet, and nothing is lost: {REPEAT} to continue")
         else:
-            what = "goes on at the other sites" if core.has_remote_parts else "is stopped"
+            what = "goes on at the other sites" if known.has_remote_parts else "is stopped"
             warn(f"run {name!r} {what}; {_next_steps(launched)}")
         local_states = launched.places[HERE].states()
         _warn_of_unfinished_commands(
@@ -75,16 +75,16 @@ def _print_result(launched: Launch, outcome: Outcome | None, as_json: bool) -> N
             {
                 "command": "up",
                 "run": launched.name,
-                "over": launched.core.has_ended,
+                "over": launched.known.has_ended,
                 "outcome": outcome,
-                "parts": {name: state.phase for name, state in launched.core.states.items()},
+                "parts": {name: state.phase for name, state in launched.known.states.items()},
                 "cost": launched.progress.status.get("cost", 0.0),
                 "was_over": launched.was_over,
             }
         )
     elif outcome == "suspended":
         _print_suspended(launched)
-    elif launched.core.has_ended:
+    elif launched.known.has_ended:
         _print_ended(launched, outcome)
     else:
         print(f"run {launched.name!r} is up; {_next_steps(launched)}")
@@ -102,7 +102,7 @@ def _print_suspended(launched: Launch) -> None:
     for line in summary_lines(status):
         print(line)
     print(f"to end it with its current model: {_down_command(launched)}")
-    places = dict.fromkeys(part.table.on for part in launched.core.parts.values())
+    places = dict.fromkeys(part.table.on for part in launched.known.parts.values())
     # Rented machines cost money even while nothing runs on them.
     rented = [place for place in places if place != HERE and launched.places[place].is_always_paid]
     if rented:
@@ -115,7 +115,7 @@ def _print_ended(launched: Launch, outcome: Outcome | None) -> None:
     unknown = "is over, but its last status can't be read, so it may be incomplete"
     print(f"run {launched.name!r} {headline(status) if outcome else unknown}")
     where_best_is = ""
-    if best := best_checkpoint(launched.core.states):
+    if best := best_checkpoint(launched.known.states):
         site_name, path = best
         where_best_is = f"{path} at {site_name}"
     for line in summary_lines(status, where_best_is):
@@ -124,7 +124,7 @@ def _print_ended(launched: Launch, outcome: Outcome | None) -> None:
     # exited because the syncer told it to.
     _warn_of_unfinished_commands(
         name
-        for name, site in launched.core.sites.items()
+        for name, site in launched.known.sites.items()
         if site.is_cut_off and (launched.was_over or site.node.is_sent_home)
     )
     if launched.was_over:

@@ -19,12 +19,17 @@ Four terms are used throughout:
          rescue.py       if the run's log is lost, fetches a site's copy of the model
          working_folder.py, atoll_package.py   pack the user's code and Atoll for uploading
     3. up.py           starts the syncer, connects to it (`syncer_access.py`), and starts the sites:
+         what_to_start.py  leaves out the parts that already run as requested
          model_upload.py   first uploads the model of an earlier run, if this run continues it
+         site_list.py      tells the syncer which sites the run has now
          site_routes.py    tests each site's connection to the syncer
          relay.py          forwards the traffic of sites that can't reach the syncer directly
          rollback.py       undoes a start that has failed
-    4. core.py         decides after each poll what to show, stop or report, until the run is over.
-                       `health.py`, `log_excerpts.py` and `progress.py` prepare what the user sees
+    4. core.py         decides after each poll what to show, stop or report (`actions.py`):
+         following.py      takes over once the sites train, until the run is over
+         notices.py, health.py, log_excerpts.py, progress.py   prepare what the user sees
+
+Steps 2 to 4 share a `KnownRun` (`known_run.py`), which has the parts and their last known states.
 
 Once started, a part is kept alive by a supervisor on its own machine (`node/`). A remote part
 doesn't need the user's machine any more, unless the syncer or the relay runs there.

@@ -22,11 +22,11 @@ from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.states import FINISHING, INITIAL
 from atoll.launcher.config.sites import SYNCER
-from atoll.launcher.core import ANSWER_S, POLL_S
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.node.part import PartState
 from atoll.launcher.relay import start_relay
+from atoll.launcher.timeouts import ANSWER_S, POLL_S
 
 END_S = 600.0
 """How long to wait for a run's end without a sign of progress. Then the sites are stopped anyway.

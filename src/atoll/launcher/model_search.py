@@ -46,7 +46,6 @@ from atoll.common.watcher import Poll, Watcher, history_of
 from atoll.core.reasons import ENDED
 from atoll.core.states import INITIAL
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.core import ANSWER_S, POLL_S, START_S
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import EngineError, NoModelError, last_line
@@ -60,6 +59,7 @@ from atoll.launcher.model.sources import from_store, from_syncer
 from atoll.launcher.node.part import Part, syncers_store
 from atoll.launcher.places import naming_errors
 from atoll.launcher.syncer_place import has_lost_log
+from atoll.launcher.timeouts import ANSWER_S, POLL_S, START_S
 
 LINGER_S = 12.0
 """Unless a site still needs it, a syncer exits within this time after the run's end."""

@@ -21,13 +21,13 @@ from atoll.core.reasons import ENDED
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.core import POLL_S
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.found_run import FoundRun, found_run
 from atoll.launcher.health import UNKNOWN, with_restarts_noted, with_unknown_health
 from atoll.launcher.node.part import PartState
 from atoll.launcher.node.tunnel import CONNECT_S
 from atoll.launcher.syncer_access import read_saved_status
+from atoll.launcher.timeouts import POLL_S
 
 PLACES_POLL_S = 15.0
 """How often the places are polled while a site is missing or the syncer doesn't answer."""

@@ -9,18 +9,18 @@ from __future__ import annotations
 from contextlib import suppress
 
 from atoll.launcher.collected_errors import Announcer
-from atoll.launcher.core import LaunchCore
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.calls import EngineError, last_line
+from atoll.launcher.known_run import KnownRun
 from atoll.launcher.log_excerpts import NUM_SEARCHED_LINES, crash_excerpt
 from atoll.launcher.places import Places
 
 
 class PartLogs:
-    """Access to the logs of the parts in `core`, on whichever machines they are."""
+    """Access to the logs of the parts in `known`, on whichever machines they are."""
 
-    def __init__(self, core: LaunchCore, places: Places, say: Announcer) -> None:
-        self._core = core
+    def __init__(self, known: KnownRun, places: Places, say: Announcer) -> None:
+        self._known = known
         self._places = places
         self._say = say
         self._shown_errors: set[str] = set()
@@ -28,7 +28,7 @@ class PartLogs:
 
     def show_crash(self, name: str) -> None:
         """Tell the user that a part has crashed, with the traceback unless that is known."""
-        why = self._core.states[name].node.why
+        why = self._known.states[name].node.why
         output = crash_excerpt(self.tail(name), why)
         error = output.rpartition("\n")[2]
         is_known = error in self._shown_errors  # another site has shown the whole traceback
@@ -37,10 +37,10 @@ class PartLogs:
 
     def error_for(self, name: str, why: str = "") -> EngineError:
         """Build the error for a failed part. Without `why`, its state or log has the reason."""
-        state = self._core.state_of(name)
+        state = self._known.state_of(name)
         who = f"{name} ({self._engine(name).on})"
-        # The supervisor may have reported a typed problem, which the core puts into words.
-        if not why and (text := self._core.explain_once(state.node.encoded_problem, name)):
+        # The supervisor may have reported a typed problem, which `explain_once` puts into words.
+        if not why and (text := self._known.explain_once(state.node.encoded_problem, name)):
             return EngineError(f"{who}: {text}")  # its log would only repeat the problem
         log = self.tail(name)
         if state.is_active:
@@ -58,4 +58,4 @@ class PartLogs:
         return ""
 
     def _engine(self, name: str) -> Engine:
-        return self._places[self._core.parts[name].table.on]
+        return self._places[self._known.parts[name].table.on]

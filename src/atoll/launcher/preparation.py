@@ -12,7 +12,7 @@ longer names, is *left off*.
     remove_left_off   remove the parts that are no longer in the run
     routes.connect    once the syncer runs, check that each site reaches it (`site_routes.py`)
 
-The parts are kept in `LaunchCore.parts`, where the later steps read them. The *run's folder* is on
+The parts are kept in `KnownRun.parts`, where the later steps read them. The *run's folder* is on
 this machine, and has the run's keys and settings. The *working folder* has the user's code.
 """
 
@@ -27,8 +27,8 @@ from msgspec.structs import replace
 from atoll.common.protocol.site import MARKS
 from atoll.launcher.collected_errors import Announcer, CollectedErrors
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.core import LaunchCore
 from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
 from atoll.launcher.part_access import routes_to_syncer, with_keys
@@ -44,19 +44,19 @@ from atoll.syncer.settings import SyncerSettings
 
 
 class Preparation:
-    """Prepares the parts of one `atoll up`, and reports them and their states to `core`.
+    """Prepares the parts of one `atoll up`, and records them and their states in `known`.
 
     The public methods are generators, which yield a description of each slow step for the display.
     """
 
     def __init__(
-        self, request: LaunchRequest, places: Places, core: LaunchCore, say: Announcer
+        self, request: LaunchRequest, places: Places, known: KnownRun, say: Announcer
     ) -> None:
         self._request = request
         self._run_name = request.file.name
         self._folder = request.folder
         self._places = places
-        self._core = core
+        self._known = known
         self._say = say
         """`say(who, what)` shows the user a sentence about a part or the run."""
         self._errors = CollectedErrors(say)
@@ -69,7 +69,7 @@ class Preparation:
         self.installed: list[Part] = []
         """The parts whose files this command has begun to upload. A rollback removes them."""
         upload = partial(self._upload, packed_folder=None)
-        self.routes = SiteRoutes(request, places, core, say, self._errors, upload)
+        self.routes = SiteRoutes(request, places, known, say, self._errors, upload)
         """Checks the sites' routes to the syncer, and uploads a site again if its route changes."""
 
     @cached_property
@@ -85,7 +85,7 @@ class Preparation:
         If the syncer's state is lost, the run needs a *rescue*: it goes on from a site's copy of
         the model, under a new ID. Raises LogLostError unless the user has agreed to that.
         """
-        request, folder, core = self._request, self._folder, self._core
+        request, folder, known = self._request, self._folder, self._known
         if folder.run_id in folder.earlier_ids:  # a rescue was interrupted in its last step
             folder.reset_for_new_id()
         request.check_folder()
@@ -95,11 +95,11 @@ class Preparation:
         settings = self._build_and_check_parts(syncer_place)
         # If only a site's place has failed, a new run goes on to install on the other machines,
         # so that the user learns about their errors too. A run that exists is left untouched.
-        if not core.is_new or SYNCER not in core.parts:
+        if not known.is_new or SYNCER not in known.parts:
             self._errors.raise_if_any()
         if why_log_is_lost:
             if not request.may_lose_log:
-                raise LogLostError(why_log_is_lost, core.states)
+                raise LogLostError(why_log_is_lost, known.states)
             yield f"{why_log_is_lost}: fetching a site's copy of the model"
             self._rescue_run()
             # The settings now come from the rescued model, and the sites have been stopped.
@@ -115,51 +115,51 @@ class Preparation:
         self._survey.refresh_found()
 
     def _build_and_check_parts(self, syncer_place: str) -> SyncerSettings:
-        """Put the parts into the core, still without keys, and return the run's settings.
+        """Put the parts into `known`, still without keys, and return the run's settings.
 
         Revoked sites are left out. So are the parts whose places fail the check, which adds to the
         collected errors.
         """
-        request, core = self._request, self._core
+        request, known = self._request, self._known
         settings, (syncer, *sites) = request.settings_and_parts(self._places, syncer_place)
         if self._is_left_off(syncer_place):  # the run file no longer has that machine's setup
             syncer = with_earlier_setup(syncer, self._places[syncer_place])
         revoked = request.revoked_sites()
         secrets = read_secrets(request.file)
         code_digest = request.experiment.digest if request.experiment else ""
-        core.put_parts([replace(syncer, secrets=secrets)])
-        core.put_parts(
-            replace(site, secrets=secrets, experiment=code_digest, continues=core.continues)
+        known.put_parts([replace(syncer, secrets=secrets)])
+        known.put_parts(
+            replace(site, secrets=secrets, experiment=code_digest, continues=known.continues)
             for site in sites
         )
-        core.drop_parts(revoked)
+        known.drop_parts(revoked)
         for name in revoked:
             self._say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
         places = self._used_places()
         self._survey.poll_once(places)
         failed_places = self._errors.try_all(self._check_place, places)
-        core.drop_parts(
-            [name for name, part in core.parts.items() if part.table.on in failed_places]
+        known.drop_parts(
+            [name for name, part in known.parts.items() if part.table.on in failed_places]
         )
         return settings
 
     def _used_places(self) -> tuple[str, ...]:
-        """The places of the core's parts, each once."""
-        return tuple(dict.fromkeys(part.table.on for part in self._core.parts.values()))
+        """The places of the run's parts, each once."""
+        return tuple(dict.fromkeys(part.table.on for part in self._known.parts.values()))
 
     def _is_left_off(self, place: str) -> bool:
         """Whether `place` is a remote place that the run file no longer names."""
         return place not in (HERE, *self._survey.named_in(self._request.file))
 
     def _check_place(self, place: str) -> None:
-        """Check that a place can run its parts, and tell the core what already runs there."""
-        core, survey, run = self._core, self._survey, self._run_name
-        parts = [part for part in core.parts.values() if part.table.on == place]
+        """Check that a place can run its parts, and record what already runs there."""
+        known, survey, run = self._known, self._survey, self._run_name
+        parts = [part for part in known.parts.values() if part.table.on == place]
         sites = [part for part in parts if not part.is_syncer]
         with naming_errors(_names(sites or parts), place):
             if place in survey.unreachable:
                 raise survey.unreachable[place]
-            core.put_parts(self._places[place].check(parts))  # the check may assign GPUs
+            known.put_parts(self._places[place].check(parts))  # the check may assign GPUs
             found = survey.found[place]
             if any(state.is_of_other_run(self._folder.run_ids) for state in found.values()):
                 raise EngineError(
@@ -167,14 +167,14 @@ class Preparation:
                     f"{self._folder.root}: pass that with --dir, use another name, or end that run "
                     f"with `atoll down {run} --site {place}`"
                 )
-        core.note_states({part.name: found[part.name] for part in parts if part.name in found})
+        known.note_states({part.name: found[part.name] for part in parts if part.name in found})
 
     def _announce_surprises(self, syncer_place: str) -> None:
         """Tell the user what they may not expect: a rewritten command, failed places, or where the
         syncer runs.
         """
         # A site has the variable MARKS if its command had placeholders, such as `{batch:8}`.
-        parts = self._core.parts.values()
+        parts = self._known.parts.values()
         site_of_command = {
             part.table.command: part.name for part in parts if MARKS in part.table.env
         }
@@ -194,26 +194,26 @@ class Preparation:
 
     def _complete_parts(self, settings: SyncerSettings) -> None:
         """Write the run's folder, which creates its keys, and give the parts those keys."""
-        core = self._core
-        syncer = core.parts[SYNCER]
-        sites = [part for part in core.parts.values() if not part.is_syncer]
+        known = self._known
+        syncer = known.parts[SYNCER]
+        sites = [part for part in known.parts.values() if not part.is_syncer]
         # These two steps may fail, so they come before anything is written.
         routes = routes_to_syncer(syncer, sites, self._places)
-        self._packed_folder = self._pack_working_folder() if core.has_remote_parts else None
+        self._packed_folder = self._pack_working_folder() if known.has_remote_parts else None
 
-        self._request.write_folder(settings, syncer, core.has_remote_parts)
+        self._request.write_folder(settings, syncer, known.has_remote_parts)
         self._record_places()
         syncer = replace(syncer, places=self._used_places())
         parts = with_keys(syncer, sites, routes, self._places[syncer.table.on])
         # `adapt` changes nothing, except that `atoll chaos` injects its faults with it.
-        core.put_parts(map(self._request.adapt, parts))
+        known.put_parts(map(self._request.adapt, parts))
         self.routes.restore_relay()
 
     def _record_places(self) -> None:
         """Save each part's place in the run's folder, for `atoll down` and the next `atoll up`."""
         previous_places = {part.place for part in self._survey.recorded}
         self._have_places_changed = set(self._used_places()) != previous_places
-        parts = [PartAt(part.name, part.table.on) for part in self._core.parts.values()]
+        parts = [PartAt(part.name, part.table.on) for part in self._known.parts.values()]
         abandoned = self._survey.save_parts(parts)
         for name, place in abandoned:
             if name != SYNCER:
@@ -222,7 +222,7 @@ class Preparation:
 
     def _pack_working_folder(self) -> bytes:
         """Pack the working folder, and tell the user which `.env` files are left out."""
-        tables = [part.table for part in self._core.parts.values()]
+        tables = [part.table for part in self._known.parts.values()]
         commands = " ".join(f"{table.setup} {table.command}" for table in tables)
         work = pack_working_folder(Path.cwd(), commands)
         for path in work.withheld:
@@ -238,7 +238,7 @@ class Preparation:
             yield f"copying and setting up: {_names(parts)}"
             self.installed += parts
             self._upload(parts, self._packed_folder)
-        syncer = self._core.parts[SYNCER]
+        syncer = self._known.parts[SYNCER]
         if self._have_places_changed and syncer not in parts:
             # Update the list of places in the syncer's files, which `atoll down` may rely on.
             self._upload([syncer], packed_folder=None)

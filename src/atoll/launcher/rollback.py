@@ -20,8 +20,8 @@ from atoll.common.watcher import Watcher
 from atoll.deleting import delete_file, delete_if_empty
 from atoll.launcher.collected_errors import Announcer
 from atoll.launcher.config.run_folder import RUNS
-from atoll.launcher.core import LaunchCore
 from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import LOG_LINES, remove_part
 from atoll.launcher.part_logs import PartLogs
@@ -34,13 +34,13 @@ LOGS = RUNS.with_name("logs")
 
 
 class Rollback:
-    """Stops and removes what one `atoll up` has started, according to the records in `core`."""
+    """Stops and removes what one `atoll up` has started, according to the records in `known`."""
 
     def __init__(
         self,
         request: LaunchRequest,
         places: Places,
-        core: LaunchCore,
+        known: KnownRun,
         logs: PartLogs,
         say: Announcer,
     ) -> None:
@@ -48,7 +48,7 @@ class Rollback:
         self._run_name = request.file.name
         self._folder = request.folder
         self._places = places
-        self._core = core
+        self._known = known
         self._logs = logs
         self._say = say
 
@@ -58,7 +58,7 @@ class Rollback:
         `watcher` polls the syncer, and is None if that was never tried. `installed` are the parts
         whose files this command has begun to upload.
         """
-        started = [self._core.parts[name] for name in self._core.started]
+        started = [self._known.parts[name] for name in self._known.started]
         if started:
             yield "stopping what was started"
         sites = [part for part in started if not part.is_syncer]
@@ -72,8 +72,8 @@ class Rollback:
         request, folder = self._request, self._folder
         has_earlier_model = request.earlier_model is not None or bool(folder.earlier_ids)
         # If the syncer itself has stopped the sites at the start, its merges aren't worth keeping.
-        has_model = has_earlier_model or (may_have_merged and not self._core.was_stopped)
-        was_created_now = self._core.is_new and folder.invite.exists()
+        has_model = has_earlier_model or (may_have_merged and not self._known.was_stopped)
+        was_created_now = self._known.is_new and folder.invite.exists()
         if was_created_now:
             is_removed = False
             if not has_model and all(were_stopped):
@@ -135,6 +135,6 @@ class Rollback:
     def delete_old_logs(self) -> None:
         """Delete the logs that `_keep_logs` saved for an earlier, failed start of this run."""
         folder = LOGS / self._run_name
-        for name in (".gitignore", *(f"{part}.log" for part in self._core.parts)):
+        for name in (".gitignore", *(f"{part}.log" for part in self._known.parts)):
             delete_file(folder / name)
         delete_if_empty(folder, LOGS)

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from atoll.common.protocol.site import PROBE_FAILED
 from atoll.launcher.collected_errors import Announcer, CollectedErrors
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.core import LaunchCore
+from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part
 from atoll.launcher.part_access import with_relay
 from atoll.launcher.places import Places, naming_errors
@@ -29,13 +29,13 @@ RELAYED = (
 
 
 class SiteRoutes:
-    """Tests the sites' connections, and replaces the sites in `core.parts` that need the relay."""
+    """Tests the sites' connections, and replaces the sites in `known.parts` that need the relay."""
 
     def __init__(
         self,
         request: LaunchRequest,
         places: Places,
-        core: LaunchCore,
+        known: KnownRun,
         say: Announcer,
         errors: CollectedErrors,
         upload: Callable[[list[Part]], None],
@@ -44,7 +44,7 @@ class SiteRoutes:
         self._request = request
         self._folder = request.folder
         self._places = places
-        self._core = core
+        self._known = known
         self._say = say
         self._errors = errors
         self._upload = upload
@@ -58,7 +58,7 @@ class SiteRoutes:
         relay = saved_relay(self._folder)
         if relay is None:
             return
-        parts = self._core.parts
+        parts = self._known.parts
         has_syncer_moved = relay.syncer_on != parts[SYNCER].table.on
         used_places = {part.table.on for part in parts.values()}
         still_relayed = [place for place in relay.places if place in used_places]
@@ -73,11 +73,11 @@ class SiteRoutes:
         Sites that the syncer reports as missing are tested too, since their route may have broken.
         Returns the parts to start or restart: `sites`, and any others that now use the relay.
         """
-        core = self._core
+        known = self._known
         to_start = {part.name for part in sites}
         start_relay(self._folder)  # does nothing unless `restore_relay` has kept a relay
-        missing = core.status.get("missing", ())
-        to_test = [name for name in core.sites if name in to_start or name in missing]
+        missing = known.status.get("missing", ())
+        to_test = [name for name in known.sites if name in to_start or name in missing]
         failed = self._errors.try_all(self._test_connection, to_test)
         if failed and self._may_relay_help():
             self._errors.clear()
@@ -85,17 +85,17 @@ class SiteRoutes:
             self._errors.try_all(self._test_connection, failed)
             to_start |= {part.name for part in switched}
         self._errors.raise_if_any()
-        return [part for part in core.parts.values() if part.name in to_start]
+        return [part for part in known.parts.values() if part.name in to_start]
 
     def _test_connection(self, name: str) -> None:
         """Test a site's connection to the syncer, from the site's machine."""
-        part = self._core.parts[name]
+        part = self._known.parts[name]
         with naming_errors(name, part.table.on):
             self._places[part.table.on].probe(part)
 
     def _may_relay_help(self) -> bool:
         """Whether all collected errors are failed connection tests, and a relay is possible."""
-        syncer = self._core.parts[SYNCER]
+        syncer = self._known.parts[SYNCER]
         if syncer.has_store or syncer.table.address:
             return False  # the user has chosen how sites connect: through a bucket, or an address
         can_forward = syncer.table.on == HERE or self._places[syncer.table.on].takes_tunnels
@@ -103,21 +103,21 @@ class SiteRoutes:
 
     def _switch_to_relay(self, names: list[str]) -> list[Part]:
         """Add these sites' places to the relay. Returns all sites whose route has changed."""
-        core = self._core
-        already_relayed = [name for name, part in core.parts.items() if part.is_relayed]
-        places = {core.parts[name].table.on for name in (*already_relayed, *names)}
+        known = self._known
+        already_relayed = [name for name, part in known.parts.items() if part.is_relayed]
+        places = {known.parts[name].table.on for name in (*already_relayed, *names)}
         self._relay_places(sorted(places))
         start_relay(self._folder)
-        relayed = [part for part in core.parts.values() if part.is_relayed]
+        relayed = [part for part in known.parts.values() if part.is_relayed]
         switched = [part for part in relayed if part.name not in already_relayed]
         self._upload(switched)  # their invites now have the relay's address
         return switched
 
     def _relay_places(self, places: list[str]) -> None:
         """Configure the relay for exactly these places, and point their sites' invites at it."""
-        parts = self._core.parts
+        parts = self._known.parts
         port = set_relay(self._folder, parts[SYNCER], places, self._places).port
         for name, part in parts.items():
             if part.table.on in places and not (part.is_syncer or part.is_relayed):
-                self._core.put_parts([with_relay(part, port)])
+                self._known.put_parts([with_relay(part, port)])
                 self._say(name, RELAYED.format(self._request.repeat))

@@ -6,8 +6,8 @@ run.
     follow    poll the run and report on it, until no site remains
 
 A *part* is the syncer or a site. Its *place* (`on` in the run file) is a machine or cluster, which
-is accessed through an *engine*. `Launch` does the I/O, while `LaunchCore` (`core.py`) decides which
-parts to start and how to react to each poll. `cli/up.py` displays the progress that it yields.
+is accessed through an *engine*. `Launch` does the I/O, and yields the progress for `cli/up.py` to
+display. `what_to_start.py` decides which parts to start, and `LaunchCore` how to react to a poll.
 
 Repeating the command is safe: parts that already run as requested are left alone. If a new part
 fails before all sites have taken a step, everything that this command has started is stopped again.
@@ -16,45 +16,32 @@ A new run that has merged nothing is then removed as well, apart from its logs (
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 from typing import assert_never
 
-from atoll.common.protocol.invite import Invite, read_invite
+from atoll.common.protocol.invite import Invite
 from atoll.common.store.log import documents
 from atoll.common.syncer_client import (
-    RefusedHereError,
     UnknownInviteError,
-    ask_to_retire,
-    ask_to_revoke,
     tell_done,
     tell_given_up,
-    tell_sites,
 )
 from atoll.common.watcher import Poll, Watcher, dashboard_address
-from atoll.core.events import SitesListed
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file
+from atoll.launcher.actions import Action, Fail, Observation, PartAction, Show
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_folder import RUNS
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.core import (
-    ANSWER_S,
-    POLL_S,
-    Action,
-    Fail,
-    LaunchCore,
-    Observation,
-    PartAction,
-    Show,
-)
+from atoll.launcher.core import LaunchCore
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.engines.gpus import describe_gpus
 from atoll.launcher.engines.here import Here
+from atoll.launcher.known_run import KnownRun
 from atoll.launcher.log_excerpts import last_command_lines, latest_line
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.part_logs import PartLogs
@@ -64,8 +51,10 @@ from atoll.launcher.preparation import Preparation
 from atoll.launcher.progress import Incident, Progress
 from atoll.launcher.request import LaunchRequest
 from atoll.launcher.rollback import Rollback
+from atoll.launcher.site_list import revoke_removed_sites, send_site_list
 from atoll.launcher.syncer_access import reaching, read_saved_status
-from atoll.learner.unedited.guess.command import data_source
+from atoll.launcher.timeouts import POLL_S
+from atoll.launcher.what_to_start import parts_to_start, unreported_finishes, without_finished_sites
 
 ALREADY_UP = (
     "is already up, so nothing was started. If you have changed something that it should use, add "
@@ -87,7 +76,9 @@ class Launch:
         """The run's name."""
         self.folder = request.folder
         """The run's folder on this machine, with its keys and settings."""
-        self.core = LaunchCore(continues=request.continues, repeat=request.repeat)
+        self.known = KnownRun(continues=request.continues, repeat=request.repeat)
+        """The run's parts, their last known states, and the syncer's last status."""
+        self.core = LaunchCore(self.known)
         self.places = Places(request.file.name, request.folder)
         self.progress = Progress()
         """What the user sees. `run` changes this one object, and yields it again and again."""
@@ -97,9 +88,9 @@ class Launch:
         """The dashboard's address, once the syncer answers. Empty if the run had already ended."""
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
-        self._preparation = Preparation(request, self.places, self.core, self.say)
-        self._logs = PartLogs(self.core, self.places, self.say)
-        self._rollback = Rollback(request, self.places, self.core, self._logs, self.say)
+        self._preparation = Preparation(request, self.places, self.known, self.say)
+        self._logs = PartLogs(self.known, self.places, self.say)
+        self._rollback = Rollback(request, self.places, self.known, self._logs, self.say)
         self._stack = ExitStack()
         """Closes tunnels and connections when `run` ends."""
         self._watcher: Watcher | None = None
@@ -118,7 +109,7 @@ class Launch:
         with self._stack:
             self._stack.callback(self.places.close)
             with self.folder.locked():
-                self.core.note_whether_new(not self.folder.invite.exists())
+                self.known.note_whether_new(not self.folder.invite.exists())
                 try:
                     yield from self._start()
                     self.request.save_experiment()
@@ -130,7 +121,7 @@ class Launch:
                 if not self.request.detaches:
                     yield from self._poll_until_next_stage()
             except EngineError:
-                if self.core.was_stopped:  # the syncer has stopped the sites, so the start failed
+                if self.known.was_stopped:  # the syncer has stopped the sites, so the start failed
                     with self.folder.locked():
                         yield from self._roll_back()
                 raise
@@ -144,13 +135,13 @@ class Launch:
 
     def _start(self) -> Iterator[Progress]:
         """Prepare and start the syncer and the sites, and wait until the sites train."""
-        core, preparation = self.core, self._preparation
+        known, preparation = self.known, self._preparation
         yield from map(self._set_doing, preparation.make_parts())
         self._stop_local_parts_at_exit()
-        to_start = core.parts_to_start()
-        syncer = core.parts[SYNCER]
-        if syncer not in to_start and core.has_ended:  # an unchanged run that has finished
-            core.skip_start()
+        to_start = parts_to_start(known)
+        syncer = known.parts[SYNCER]
+        if syncer not in to_start and known.has_ended:  # an unchanged run that has finished
+            self.core.skip_start()
             self.was_over = True
             return
         yield from map(self._set_doing, preparation.install(to_start))
@@ -158,13 +149,15 @@ class Launch:
 
         yield self._set_doing("starting the syncer")
         self.began_s = time.monotonic()
-        core.show_events_after(time.time())
+        self.core.notices.show_events_after(time.time())
         if syncer in to_start:
             if self.request.store:  # lets an old syncer at another place see that it is replaced
                 documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
             self._restart(syncer)
         yield from self._await_syncer()
-        if core.has_ended and not core.continues:  # only the syncer knew that the run had finished
+        if (
+            known.has_ended and not known.continues
+        ):  # only the syncer knew that the run had finished
             self.was_over = True
             if syncer in to_start:  # otherwise it would keep running, to serve the model
                 self._engine(SYNCER).stop(SYNCER)
@@ -172,13 +165,13 @@ class Launch:
 
         # Only now do we know whether the run is *suspended*: unfinished, but its sites were told to
         # exit. Those sites looked as if they had finished, but have to be started again.
-        if core.is_suspended:
-            exited_sites = [part for part in core.parts_to_start() if part not in to_start]
+        if known.is_suspended:
+            exited_sites = [part for part in parts_to_start(known) if part not in to_start]
             if exited_sites:
                 yield from map(self._set_doing, preparation.install(exited_sites))
                 to_start += exited_sites
         yield from self._start_sites([part for part in to_start if part is not syncer])
-        if not core.started:
+        if not known.started:
             self.say("run", ALREADY_UP)
 
     def _start_sites(self, sites: list[Part]) -> Iterator[Progress]:
@@ -186,45 +179,21 @@ class Launch:
         assert self._watcher is not None
         invite = self._watcher.invite
         yield from self._send_earlier_model(invite)
-        for action in self.core.unreported_finishes(sites):
+        for action in unreported_finishes(self.known, sites):
             self._carry_out(action)
-        self._list_sites(self._watcher, starts_sites=bool(sites))
-        # Only after `_list_sites`, because a new site may have the data of a removed site.
-        self._revoke_removed_sites(invite)
-        sites = self._preparation.routes.connect(self.core.without_finished_sites(sites))
+        send_site_list(self.known, self._watcher, starts_sites=bool(sites))
+        # Only after `send_site_list`, because a new site may have the data of a removed site.
+        revoke_removed_sites(self.known, self.folder, invite)
+        sites = self._preparation.routes.connect(without_finished_sites(self.known, sites))
         in_parallel(self._restart, sites)
         self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
         yield from self._poll_until_next_stage()
 
-    def _list_sites(self, watcher: Watcher, starts_sites: bool) -> None:
-        """Tell the syncer which sites the run has now, and wait until the run accepts sites.
-
-        The list resumes a suspended run, and with `--continue` also one that ended incomplete. A
-        site that started before that would be told to exit.
-        """
-        core = self.core
-        commands = [shlex.split(core.parts[name].table.command) for name in core.sites]
-        data_sources = {data_source(words[1:]) for words in commands}  # guessed from the arguments
-        has_own_data = len(data_sources) > 1
-        has_list_changed = list(core.sites) != core.status.get("listed")
-        if starts_sites or core.is_suspended or has_list_changed:
-            tell_sites(watcher.invite, SitesListed(tuple(core.sites), has_own_data, core.continues))
-            core.note_status(watcher.poll().status)
-        until_s = time.monotonic() + ANSWER_S
-        will_reopen = core.continues and core.status.get("outcome") == "incomplete"
-
-        def is_about_to_resume() -> bool:
-            return core.is_suspended or (will_reopen and core.has_ended)
-
-        while is_about_to_resume() and time.monotonic() < until_s:
-            time.sleep(POLL_S)
-            core.note_status(watcher.poll().status)
-
     def _show_gpus(self, sites: list[Part]) -> None:
         """Show which GPUs each site has got, at places where Atoll divides them among sites."""
         for site in sites:
-            there = [part for part in self.core.parts.values() if part.table.on == site.table.on]
+            there = [part for part in self.known.parts.values() if part.table.on == site.table.on]
             neighbours = [part for part in there if part.name not in (site.name, SYNCER)]
             gpus = describe_gpus(site, neighbours)
             if gpus and self._engine(site.name).divides_gpus:
@@ -249,28 +218,15 @@ class Launch:
         self.progress.last_lines.clear()
         delete_file(self.folder.earlier_model)
 
-    def _revoke_removed_sites(self, invite: Invite) -> None:
-        """Revoke the invites of removed sites, and tell the syncer that they won't come back."""
-        # Each site's invite is at LEARNERS_FOLDER/NAME/run.invite.
-        learners_folder = self.folder.own_invite("*").parents[1]
-        for path in learners_folder.glob("*/run.invite"):
-            name = path.parent.name
-            if name not in self.core.parts:
-                with suppress(RefusedHereError):  # it may never have joined
-                    ask_to_revoke(invite, name, read_invite(path).pass_.issued_ms)
-                with suppress(RefusedHereError):
-                    ask_to_retire(invite, name)
-                delete_file(path)
-
     def _restart(self, part: Part) -> None:
         """Start a part. If its place already has a part of that name, stop that first."""
         engine = self.places[part.table.on]
         with naming_errors(part.name, engine.on):
-            if part.name in self.core.states:
+            if part.name in self.known.states:
                 engine.stop(part.name)
-            self.core.note_starting(part)
+            self.known.note_starting(part)
             engine.start(part)
-        self.core.note_started(part)
+        self.known.note_started(part)
         if engine.on != HERE:
             self.say(part.name, f"is starting on {engine.on}")
         if engine.loses_site_files and not part.is_syncer:
@@ -278,7 +234,7 @@ class Launch:
 
     def _await_syncer(self) -> Iterator[Progress]:
         """Connect to the syncer, wait until it answers, and show the dashboard's address."""
-        syncer, engine = self.core.parts[SYNCER], self._engine(SYNCER)
+        syncer, engine = self.known.parts[SYNCER], self._engine(SYNCER)
         self._watcher = self._stack.enter_context(
             reaching(engine, syncer, invite_at(self.folder.root))
         )
@@ -287,13 +243,13 @@ class Launch:
             yield from self._poll_until_next_stage()
         except UnknownInviteError as error:  # this run's syncer would have accepted the invite
             # The invites contain the port, so only a new run can choose another.
-            other_fix = ", or set another port in [service]" if self.core.is_new else ""
+            other_fix = ", or set another port in [service]" if self.known.is_new else ""
             raise EngineError(
                 f"syncer ({engine.on}): another run's syncer answers at its port, "
                 f"{syncer.port}: end that run{other_fix}"
             ) from error
         self.folder.syncer_ran_flag.touch()
-        self.dashboard = "" if self.core.has_ended else dashboard_address(invite)
+        self.dashboard = "" if self.known.has_ended else dashboard_address(invite)
         if self.dashboard:
             # With TLS the address contains a credential, which mustn't end up in a log.
             run = self.name if self.folder.root.parent == RUNS else self.folder.root
@@ -314,10 +270,10 @@ class Launch:
         here = self.places[HERE]
         assert isinstance(here, Here)
         if not self.request.detaches:
-            here.parts_to_tie = set(self.core.parts)
-            if self.core.has_remote_parts:
+            here.parts_to_tie = set(self.known.parts)
+            if self.known.has_remote_parts:
                 here.parts_to_tie.remove(SYNCER)
-        if self.core.parts[SYNCER].table.on == HERE and self.core.has_remote_parts:
+        if self.known.parts[SYNCER].table.on == HERE and self.known.has_remote_parts:
             self.say("syncer", "runs on this machine: the run only goes on while this stays on")
 
     # ------------------------------------------------------------ driving the core
@@ -342,21 +298,21 @@ class Launch:
             time.sleep(POLL_S)
 
     def _update_progress(self, shows_sites: bool) -> None:
-        """Copy what the core knows into `progress`, for the display."""
-        core, progress = self.core, self.progress
-        progress.status = core.status
-        names = core.sites if shows_sites else ()
-        progress.parts = {name: _describe_state(core.reachable_states.get(name)) for name in names}
-        progress.running = sum(site.phase == "running" for site in core.sites.values())
+        """Copy what is known into `progress`, for the display."""
+        known, progress = self.known, self.progress
+        progress.status = known.status
+        names = known.sites if shows_sites else ()
+        progress.parts = {name: _describe_state(known.reachable_states.get(name)) for name in names}
+        progress.running = sum(site.phase == "running" for site in known.sites.values())
         # A site's latest line of output is only shown while it starts.
-        for name in progress.last_lines.keys() - core.awaited_sites.keys():
+        for name in progress.last_lines.keys() - self.core.awaited_sites.keys():
             del progress.last_lines[name]
 
     def _observe(self) -> Observation:
         """Poll the syncer, and then the places that the core asks for."""
         poll = self._poll_syncer()
         poll_intervals_s = {
-            self._engine(name).on: self._engine(name).poll_s for name in self.core.parts
+            self._engine(name).on: self._engine(name).poll_s for name in self.known.parts
         }
         survey = PlaceSurvey(self.places, self.folder)
         survey.poll_once(self.core.places_to_poll(time.monotonic(), poll_intervals_s))
@@ -382,7 +338,7 @@ class Launch:
             self._watcher = Watcher(invite, local_log)
         # The syncer has exited, but its last answer was from before the end. A watcher that can
         # read the syncer's files (`blobs`) finds the final status by itself.
-        has_missed_end = self.core.has_ended and self.core.status.get("phase") != ENDED
+        has_missed_end = self.known.has_ended and self.known.status.get("phase") != ENDED
         if has_missed_end and self._watcher.blobs is None:
             with suppress(EngineError):
                 read_saved_status(self._watcher, engine, self._stack)
@@ -412,7 +368,7 @@ class Launch:
             case "show_failure":
                 error = self._logs.error_for(name)
                 advice = (
-                    "" if self.core.has_ended else f". To start it again, {self.request.repeat}"
+                    "" if self.known.has_ended else f". To start it again, {self.request.repeat}"
                 )
                 self.say("site", f"{error}{advice}", error.output)
             case "show_results":
@@ -422,7 +378,7 @@ class Launch:
             case "finish":
                 assert self._watcher is not None
                 tell_done(
-                    self._watcher.invite, name, self.core.states[name].node.finished_steps or 0
+                    self._watcher.invite, name, self.known.states[name].node.finished_steps or 0
                 )
             case "give_up":
                 assert self._watcher is not None
@@ -434,7 +390,7 @@ class Launch:
                     self.say(name, f"isn't needed, but may be left on {engine.on}: {error}")
 
     def _engine(self, name: str) -> Engine:
-        return self.places[self.core.parts[name].table.on]
+        return self.places[self.known.parts[name].table.on]
 
 
 def _describe_state(state: PartState | None) -> str:
