@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
+from atoll.launcher import model_search
 from atoll.launcher.actions import PartAction
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.found_run import FoundRun
-from atoll.launcher.model_search import ModelSearch, _SavedCopy
+from atoll.launcher.log_search import LogResult
 from atoll.launcher.node.part import Part
 from atoll.launcher.request import LaunchRequest
 from atoll.launcher.up import Launch
@@ -40,9 +40,7 @@ def test_site_that_cannot_be_stopped_does_not_fail_a_finished_run(
 def test_empty_log_is_no_proof_while_a_copy_cannot_be_downloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ModelSearch, "_copies", lambda _: [_SavedCopy("box", 0.0, {})])
-    monkeypatch.setattr(ModelSearch, "_read_copy", refuse)
+    monkeypatch.setattr(model_search, "_copies", lambda _: [model_search._SavedCopy("box", 0, {})])
     run = FoundRun("reef", RunFolder(tmp_path))
-    search = ModelSearch(run, False, True, print, ExitStack(), has_read_log=True)
     with pytest.raises(EngineError, match="can't be downloaded"):
-        search.search()
+        model_search._from_newest_copy(run, LogResult(was_read=True), refuse, print)

@@ -25,7 +25,8 @@ from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.sites import HERE
-from atoll.launcher.down import ExportOptions, Teardown
+from atoll.launcher.down import Teardown
+from atoll.launcher.down_model import ExportOptions, check_model_folder
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.graceful_end import end_and_wait
 
@@ -113,7 +114,7 @@ def take_down(run: FoundRun, options: ExportOptions, discards: bool, as_json: bo
     with run.folder.locked():
         teardown = Teardown(run, say=warn)
         if options.out is not None:
-            teardown.check_out(options.out)
+            check_model_folder(run, options.out)
         teardown.end(options, discards)
     rented = _rented_places(teardown)
     if as_json:

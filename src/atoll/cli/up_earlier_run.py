@@ -29,7 +29,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
-from atoll.launcher.down import ExportOptions
+from atoll.launcher.down_model import ExportOptions
 from atoll.launcher.earlier_model import NOTE, last_fetched, record_new_start
 from atoll.launcher.experiment import Experiment, experiment_of, saved_experiment
 from atoll.launcher.found_run import found_run

@@ -35,9 +35,9 @@ Once started, a part is kept alive by a supervisor on its own machine (`node/`).
 doesn't need the user's machine any more, unless the syncer or the relay runs there.
 
 `atoll down` (`down.py`) finds the run's parts (`found_run.py`), ends the run (`graceful_end.py`),
-stops the parts, and fetches the model (`model_search.py`, `model/`) and the sites' files
-(`outputs.py`). It leaves a note with the model, so that a new run can continue from it
-(`earlier_model.py`).
+stops the parts, and fetches the model (`model_search.py`, `down_model.py`, `model/`) and the sites'
+files (`outputs.py`, `down_records.py`). It leaves a note with the model, so that a new run can
+continue from it (`earlier_model.py`).
 
 `overview.py` serves `atoll watch` and `atoll ls`. `begin.py` is `atoll.begin`, which starts only a
 syncer, from Python.

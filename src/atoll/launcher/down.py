@@ -4,7 +4,7 @@
 
     end       the syncer merges the last work, and the trainers save (`graceful_end.py`)
     stop      every reachable part is stopped, even if another step fails, because it costs money
-    fetch     the model (`model_search.py`), the dashboard, logs and the sites' files (`outputs.py`)
+    fetch     the model (`down_model.py`), the dashboard, logs and the sites' files (`outputs.py`)
     delete    the run's files, but only if the fetched copies are verified on this machine
 
 Each step is safe to repeat. Most errors aren't raised, but collected in `Teardown.problems`, or in
@@ -18,14 +18,13 @@ Atoll could stop. Its syncer is only asked to end the run.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING
 
 from atoll.common.links import LinkError
-from atoll.common.observe.account import Account, account_in
+from atoll.common.observe.account import account_in
 from atoll.common.observe.dashboard import SiteOutput, saved
 from atoll.common.observe.dashboard.past import Past
 from atoll.common.observe.status import Status
@@ -37,39 +36,19 @@ from atoll.common.store.log.identity import delete_run
 from atoll.common.store.places import any_name_in, store_at
 from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.new_folder import refuse_taken
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.earlier_model import (
-    NOTE,
-    RECEIPT,
-    earlier_export,
-    fetched_from,
-    read_note,
-    write_note,
-)
-from atoll.launcher.engines.calls import EngineError
-from atoll.launcher.experiment import saved_experiment
+from atoll.launcher.down_model import ExportOptions, save_model
+from atoll.launcher.down_records import save_run_file, save_transient_logs, site_outputs
+from atoll.launcher.earlier_model import fetched_from, read_note
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.graceful_end import NO_SYNCER, end_and_wait, end_launched_run, end_manual_run
 from atoll.launcher.health import best_checkpoint
-from atoll.launcher.log_excerpts import NUM_SEARCHED_LINES, last_command_lines
 from atoll.launcher.model.weight_formats import WeightFormat
 from atoll.launcher.node.part import PartState
-from atoll.launcher.outputs import (
-    LOG_LINES,
-    Node,
-    OutputFolder,
-    nodes_of,
-    numbered_paths,
-    output_path_of,
-    remove_part,
-)
+from atoll.launcher.outputs import Node, OutputFolder, nodes_of, output_path_of, remove_part
 from atoll.launcher.placement import PartAt, PlaceSurvey
 from atoll.launcher.places import in_parallel, naming_errors
 from atoll.launcher.relay import end_relay
-
-if TYPE_CHECKING:  # it imports torch
-    from atoll.launcher.model.parameters import Parameters
 
 FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
 """The errors that are collected in `Teardown.problems` instead of being raised."""
@@ -88,25 +67,9 @@ def _refuse_replaced_syncer(run_id: str) -> None:
         )
 
 
-@dataclass(frozen=True)
-class ExportOptions:
-    """Where and how to save the model: the options of `atoll export`."""
-
-    out: Path | None = None
-    """The folder for the model. By default `NAME-model`, with a number if that is taken."""
-    base: str = ""
-    """The model from which frozen tensors are copied: a folder, or a name on the Hub."""
-    partial: bool = False
-    """Whether to leave out the frozen tensors."""
-    fp32: bool = False
-    """Whether to save the exact float32 weights, instead of using the first site's dtype."""
-
-
 @dataclass
 class Teardown:
-    """One `atoll down` command. Call `end` and then read the results from the fields, or call
-    `stop`.
-    """
+    """One `atoll down` command. Call `end`, `stop` or `rescue`. The fields have the results."""
 
     run: FoundRun
     """The run's folder, its parts, and the engine of each place (`run.places`)."""
@@ -146,16 +109,6 @@ class Teardown:
         """Whether the fetched model lacks its frozen tensors, although it isn't an adapter."""
         return self.model is not None and any(self.model.glob(f"{WeightFormat.PARTIAL.value}*"))
 
-    def check_out(self, out: Path) -> None:
-        """Raise SettingsError if the model can't be saved in the folder `out`."""
-        run = self.run
-        may_have_model = run.syncer is not None or run.store or run.is_by_hand
-        # A folder with a note is fine: an earlier `down` may have saved the model there.
-        if may_have_model and not (out / NOTE).exists():
-            refuse_taken(out, "--out")
-        if run.folder.root.resolve() in (out.resolve(), *out.resolve().parents):
-            raise SettingsError(f"{run.folder.root} will be deleted: use another --out")
-
     def end(self, options: ExportOptions, discards: bool) -> None:
         """End the run, stop its parts, fetch and delete. With `discards`, nothing is fetched."""
         run = self.run
@@ -184,46 +137,6 @@ class Teardown:
             if not run.failed_places:
                 output.close()
 
-    def _end_gracefully(self, invite: Invite, discards: bool) -> None:
-        """Ask the syncer to end the run, if the invite has the right to, and wait for that."""
-        if not invite.pass_.allows(Role.OPERATOR):
-            return
-        with self._collecting_problems():
-            if self.run.is_by_hand:  # even with `discards`: we can't stop its processes
-                end_manual_run(self.run, invite, self.say)
-            elif not discards:
-                end_launched_run(self.run, invite, self.say)
-
-    def rescue(self, out: Path) -> None:
-        """Stop the run, and fetch only its float32 weights into `out` (`rescue.py`). Raises
-        EngineError.
-        """
-        self._stop_all()
-        self._fetch_model(self._output_folder(), ExportOptions(out, partial=True, fp32=True))
-
-    def _output_folder(self) -> OutputFolder:
-        invite = self.run.invite()
-        # The run's first ID, because a rescued run keeps its output folder.
-        run_ids = self.run.folder.run_ids or [invite.run_id if invite else ""]
-        return OutputFolder(self.run.name, run_ids[0], self.say)
-
-    def _clear_dropped_places(self, output: OutputFolder | None) -> None:
-        """Remove parts from places that the user has dropped from the run, if they answer again.
-
-        Their files are first fetched into `output`, unless that is None.
-        """
-        survey = PlaceSurvey(self.run.places, self.run.folder)
-        survey.poll_once([part.on for part in survey.unremoved()])  # `on` is a part's place
-        survey.found |= self.run.found  # add the answers from the run's current places
-        self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
-        for part in survey.unremoved():
-            if part.on not in survey.unreachable:
-                with self.run.recording_errors(part.on):
-                    self.kept += survey.remove(part, output)
-        for place in survey.unreachable:
-            command = f"atoll down {self.run.name} --site {quote(place)} --discard"
-            self.kept.append(f"{place} still doesn't answer. If it comes back, clear it: {command}")
-
     def stop(self) -> Poll:
         """End the run and stop its parts, but fetch and delete nothing. Returns the last poll."""
         invite = self.run.invite()
@@ -237,12 +150,35 @@ class Teardown:
         finally:
             self._stop_all()
 
+    def rescue(self, out: Path) -> None:
+        """Stop the run, and fetch only its float32 weights into `out`. Raises EngineError."""
+        self._stop_all()
+        self._fetch_model(self._output_folder(), ExportOptions(out, partial=True, fp32=True))
+
+    def _output_folder(self) -> OutputFolder:
+        invite = self.run.invite()
+        # The run's first ID, because a rescued run keeps its output folder.
+        run_ids = self.run.folder.run_ids or [invite.run_id if invite else ""]
+        return OutputFolder(self.run.name, run_ids[0], self.say)
+
     @contextmanager
     def _collecting_problems(self) -> Iterator[None]:
         try:
             yield
         except FETCH_ERRORS as error:
             self.problems.append(str(error))
+
+    # ------------------------------------------------------------ end
+
+    def _end_gracefully(self, invite: Invite, discards: bool) -> None:
+        """Ask the syncer to end the run, if the invite has the right to, and wait for that."""
+        if not invite.pass_.allows(Role.OPERATOR):
+            return
+        with self._collecting_problems():
+            if self.run.is_by_hand:  # even with `discards`: we can't stop its processes
+                end_manual_run(self.run, invite, self.say)
+            elif not discards:
+                end_launched_run(self.run, invite, self.say)
 
     # ------------------------------------------------------------ stop
 
@@ -274,13 +210,11 @@ class Teardown:
     # ------------------------------------------------------------ fetch
 
     def _fetch(self, output: OutputFolder, options: ExportOptions) -> None:
-        """Fetch the logs, the model and the files. If one of these fails, the others are still
-        tried.
-        """
+        """Fetch the logs, the model and the files. A failure in one doesn't stop the others."""
         with self._collecting_problems():
-            self._save_transient_logs(output)
-            self._save_run_file(output)
-            self._last_output = self._site_outputs()
+            save_transient_logs(self.run, output)
+            save_run_file(self.run, output)
+            self._last_output = site_outputs(self.run)
         self._stop_all()  # only now, because some logs vanish when their part stops
         with self._collecting_problems():
             self._fetch_model(output, options)
@@ -291,32 +225,6 @@ class Teardown:
             with self._collecting_problems():
                 output.save("page.html", saved(self._history, self._last_output, self.best))
         self.output = output.root if output.root.exists() else None
-
-    def _save_transient_logs(self, output: OutputFolder) -> None:
-        """Save the logs that can't be downloaded as files. Some vanish when their part stops."""
-        for name, (place, _) in self.run.parts().items():
-            engine = self.run.places[place]
-            if not engine.files(name):
-                with self.run.recording_errors(place):
-                    output.save(f"{name}.log", engine.logs(name, LOG_LINES))
-
-    def _save_run_file(self, output: OutputFolder) -> None:
-        """Save the run file, which the user may have edited, before the run's folder is deleted."""
-        folder = self.run.folder
-        if folder.invite.exists() and folder.run_file.exists():
-            output.save(folder.run_file.name, folder.run_file.read_text(encoding="utf-8"))
-
-    def _site_outputs(self) -> dict[str, SiteOutput]:
-        """Each site's command and last lines, for the saved dashboard. Skips unreachable sites."""
-        experiment = saved_experiment(self.run.folder)
-        commands = experiment.commands if experiment else {}
-        outputs = {}
-        for name, (place, _) in self.run.parts().items():
-            if name != SYNCER:
-                with suppress(EngineError):
-                    log = self.run.places[place].logs(name, NUM_SEARCHED_LINES)
-                    outputs[name] = SiteOutput(commands.get(name, ""), last_command_lines(log))
-        return outputs
 
     def _fetch_model(self, output: OutputFolder, options: ExportOptions) -> None:
         """Find the run's newest model and export it. Also read the run's last status and charts."""
@@ -329,7 +237,8 @@ class Teardown:
                 self.say("the run has no model to fetch")
             else:
                 self.training_in_model = found.parameters.training_in_model
-                self._export(found.parameters, account_in(found.past.status), output, options)
+                account = account_in(found.past.status)
+                self.model = save_model(run, found.parameters, account, options, output, self.say)
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             self._history = found.past
@@ -337,26 +246,6 @@ class Teardown:
         if run.folder.places_file.exists() and not self.problems:
             # If a site can't be removed, the next `down` finds no syncer, and mustn't miss it.
             run.folder.fetched_flag.touch()
-
-    def _export(
-        self, parameters: Parameters, account: Account, output: OutputFolder, options: ExportOptions
-    ) -> None:
-        """Write the model to disk and verify it, unless an earlier `atoll down` already has."""
-        from atoll.launcher.model.export import write_verified  # deferred: torch takes seconds
-
-        # The *receipt* in the output folder says which export was made, and where it is.
-        export_key = repr((parameters.versions, options.base, options.partial, options.fp32))
-        earlier = earlier_export(output.root / RECEIPT, export_key)
-        if earlier is not None and options.out in (None, earlier):
-            self.model = earlier
-            return
-        default_paths = numbered_paths(f"{self.run.name}-model")
-        out = options.out or next(path for path in default_paths if not path.exists())
-        self.say(f"fetching the model into {out}")
-        write_verified(out, parameters, options.base, options.partial)
-        receipt = write_note(out, parameters, export_key, self.run.folder.run_ids, account)
-        output.save(RECEIPT, receipt)
-        self.model = out
 
     def _fetch_files(self, output: OutputFolder) -> None:
         """Download the logs and files of the stopped parts, and set `cut_off` and `best`."""
@@ -388,6 +277,23 @@ class Teardown:
         return path if self.run.parts()[site].place == HERE else f"{path} at {site}"
 
     # ------------------------------------------------------------ delete
+
+    def _clear_dropped_places(self, output: OutputFolder | None) -> None:
+        """Remove parts from places that the user has dropped from the run, if they answer again.
+
+        Their files are first fetched into `output`, unless that is None.
+        """
+        survey = PlaceSurvey(self.run.places, self.run.folder)
+        survey.poll_once([part.on for part in survey.unremoved()])  # `on` is a part's place
+        survey.found |= self.run.found  # add the answers from the run's current places
+        self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
+        for part in survey.unremoved():
+            if part.on not in survey.unreachable:
+                with self.run.recording_errors(part.on):
+                    self.kept += survey.remove(part, output)
+        for place in survey.unreachable:
+            command = f"atoll down {self.run.name} --site {quote(place)} --discard"
+            self.kept.append(f"{place} still doesn't answer. If it comes back, clear it: {command}")
 
     def _delete(self, invite: Invite | None) -> None:
         """Remove the stopped parts, the run's store and its folder, keeping what is still needed.

@@ -13,10 +13,7 @@ from pathlib import Path
 from atoll.common.links import LinkError
 from atoll.common.links.endpoint import find_invite
 from atoll.common.protocol import AccessError
-from atoll.common.protocol.invite import (
-    Invite,
-    read_secret,
-)
+from atoll.common.protocol.invite import Invite, read_secret
 from atoll.common.protocol.passes import ANYBODY, Role
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log.identity import check_run

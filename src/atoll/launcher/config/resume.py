@@ -17,11 +17,7 @@ from atoll.common.store.log.reader import blobs_of, check_first_entry
 from atoll.core.settings import BUDGET_KEYS, SettingsError
 from atoll.deleting import delete_file
 from atoll.launcher.config.lookup import invite_at
-from atoll.launcher.config.run_file import (
-    SYNCER_KEYS,
-    differences,
-    read_run_file,
-)
+from atoll.launcher.config.run_file import SYNCER_KEYS, differences, read_run_file
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.syncer.settings import SyncerSettings
 

@@ -56,9 +56,7 @@ from atoll.common.store.log.reader import blobs_of, check_first_entry, has_begun
 from atoll.common.store.places import address_of, store_at
 from atoll.core.settings import SettingsError
 from atoll.deleting import IN_RUN_FOLDER, TIED_TO_RUN_ID, delete_file, delete_if_empty, delete_own
-from atoll.launcher.config.run_file import (
-    write_resolved,
-)
+from atoll.launcher.config.run_file import write_resolved
 from atoll.syncer.settings import SyncerSettings
 
 RUNS = Path(".atoll", "runs")

@@ -71,7 +71,7 @@ class Parameters:
     """The model's configuration and tokenizer, if a learner has sent them."""
 
     # `atoll down` saves the next three beside the model (`earlier_model.py`), for a later run that
-    # continues it. `ModelSearch` sets them from the run's last status, except that a site's copy
+    # continues it. `found_model` sets them from the run's last status, except that a site's copy
     # knows its own `share_done`. `sources.py` leaves them at their defaults.
     share_done: float = 1.0
     """The run's progress from 0 to 1. An unknown progress counts as 1: the run was complete."""
