@@ -46,6 +46,6 @@ def test_sites_get_the_settings_and_share_the_data(tmp_path: Path) -> None:
     file = parse_demo({**SMALL, "train": train})
     sites = file.sites(RunFolder(tmp_path))
     assert {"batch_size=3", "data.max_megabytes=0.5"} <= {*shlex.split(sites.sites[2].command)}
-    run = sites.run_file().run
+    run = sites.syncer_settings().run
     assert run.dataset_items == len(load_sources(file.train.data, 128).train) > 0
     assert run.lease_items % 3 == 0

@@ -24,7 +24,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from atoll.launcher.atoll_package import brought_for
+from atoll.launcher.atoll_package import atoll_copy_for
 from scenarios.ssh_boxes import SSHD, SSHD_CONFIG, new_key, require_sshd
 from syncer.client import until
 
@@ -194,7 +194,9 @@ def _wheels() -> Path:
     """Atoll's dependencies, without torch."""
     folder = ROOT / "build" / "wheels"
     folder.mkdir(parents=True, exist_ok=True)
-    names = [name for name in brought_for("", False).requirements if not name.startswith("torch")]
+    names = [
+        name for name in atoll_copy_for("", False).requirements if not name.startswith("torch")
+    ]
     with (folder / "names").open("a+") as done:
         fcntl.flock(done, fcntl.LOCK_EX)
         done.seek(0)

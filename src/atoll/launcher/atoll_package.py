@@ -43,7 +43,7 @@ def own_package() -> Package:
     return Package(packed=gzip.compress(tar, compresslevel=3), digest=digest)
 
 
-def brought_for(trainer: str, needs_bucket: bool) -> AtollCopy:
+def atoll_copy_for(trainer: str, needs_bucket: bool) -> AtollCopy:
     """Describe the copy of Atoll for a remote machine: its digest, dependencies and Python.
 
     `trainer` is the user's training command on that machine, or empty if there is none. With

@@ -91,8 +91,9 @@ class FoundRun:
             raise self._not_found_error()
 
     def _forget_gone_places(self) -> set[str]:
-        """Forget the places that don't answer and that the user has dropped from the run, so that
-        they cause no error. Returns them.
+        """Forget and return the places that don't answer, and that the user has dropped.
+
+        They are no longer in the run, so their silence is no error.
         """
         dropped = {PartAt(part.name, part.on) for part in left_off_in(self.folder)}
         gone = {
@@ -184,9 +185,7 @@ class FoundRun:
         return {name: part.state for name, part in self.parts().items()}
 
     def names_at(self, place: str) -> list[str]:
-        """The names of the parts that were found at a place, or that `atoll up` has recorded for
-        it.
-        """
+        """The names of the parts that were found at a place, or are recorded for it."""
         recorded = (part.name for part in self._recorded if part.place == place)
         names = dict.fromkeys([*self.found.get(place, ()), *recorded])
         return [name for name in names if (name, place) not in self._foreign_parts]

@@ -182,11 +182,10 @@ class OutputFolder:
             write_whole(self.root / name, text)
 
     def fetch(self, parts: Sequence[Sequence[Node]], best: PurePosixPath | None = None) -> None:
-        """Download logs and files by the rules at the top of this module. Raises EngineError or
-        OSError.
+        """Download logs and files by the rules at the top of this module.
 
         `parts` has the nodes of each part. `best` is the path that the run's best checkpoint has
-        within this folder.
+        within this folder. Raises EngineError or OSError.
         """
         nodes = [node for of_part in parts for node in of_part]
         # The most important files come first, in case the disk fills up: logs, then small files.
@@ -216,9 +215,7 @@ class OutputFolder:
             )
 
     def _wanted_checkpoints(self, nodes: Sequence[Node]) -> set[PurePosixPath]:
-        """Choose one checkpoint in each folder that has some: the trainer's best, or else the
-        newest.
-        """
+        """Choose one checkpoint per folder: the trainer's best, or else the newest."""
         # Both map a folder to one of its checkpoints, such as box/out to box/out/checkpoint-500.
         newest: dict[PurePosixPath, PurePosixPath] = {}
         best: dict[PurePosixPath, PurePosixPath] = {}

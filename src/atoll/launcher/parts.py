@@ -27,7 +27,7 @@ from atoll.common.protocol.site import KEEPS_OFF_HUB, MARKS, WAIT_FOR_OPTIMIZER
 from atoll.common.store.places import is_bucket
 from atoll.core.placeholders import NO_PLACEHOLDERS, divided
 from atoll.core.settings import SettingsError
-from atoll.launcher.atoll_package import brought_for
+from atoll.launcher.atoll_package import atoll_copy_for
 from atoll.launcher.config.sites import HERE, SitesFile, SiteTable
 from atoll.launcher.engines import USE_BUCKET, Engine
 from atoll.launcher.node.part import Part
@@ -161,7 +161,7 @@ def _bare_part(
 
     atoll_copy = None  # in a container or on this machine, Atoll is installed already
     if engine.has_shell:
-        atoll_copy = brought_for(training_command, is_bucket(file.launch.at))
+        atoll_copy = atoll_copy_for(training_command, is_bucket(file.launch.at))
     table = replace(
         table,
         command=command,

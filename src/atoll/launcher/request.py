@@ -127,7 +127,7 @@ class LaunchRequest:
         default_port = parse_address(syncer.address).port if syncer.address else free_port()
         # An existing run keeps its expected number of sites. With 0, the file's sites count.
         num_expected_sites = saved.protocol.M if saved else 0
-        settings = file.run_file(num_expected_sites, **prices_of(file, places))
+        settings = file.syncer_settings(num_expected_sites, **prices_of(file, places))
         # It also keeps its port, which is in its invites.
         port = (saved or settings).service.port or default_port
         if self.store:
@@ -166,9 +166,7 @@ class LaunchRequest:
         )
 
     def check_folder(self) -> None:
-        """Raise SettingsError unless the run's folder is free, or holds a run that this file can
-        resume.
-        """
+        """Raise SettingsError unless the folder is free, or has a run that this file resumes."""
         if not self.folder.invite.exists():
             if not self.folder.earlier_ids:  # a rescued run has files here, but no invite yet
                 refuse_taken(self.folder.root, "--dir")

@@ -118,9 +118,7 @@ class Rollback:
             self._say(part.name, sentence)
 
     def _keep_logs(self, parts: list[Part]) -> None:
-        """Save the parts' logs before the run is removed: they may be all that explains the
-        failure.
-        """
+        """Save the parts' logs before the run is removed, because they explain the failure."""
         folder = LOGS / self._run_name
         logs = {part.name: self._logs.tail(part.name, LOG_LINES) for part in parts}
         if not any(logs.values()):

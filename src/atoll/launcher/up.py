@@ -1,5 +1,4 @@
-"""The driver of `atoll up`: starts whatever a run file asks for and isn't running, and follows the
-run.
+"""The driver of `atoll up`: starts the parts of a run that aren't running, and follows the run.
 
     prepare   check the machines, upload the code, and run the setup (`preparation.py`)
     start     the syncer; then the sites, once they are known to reach it

@@ -126,8 +126,7 @@ def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> 
 
 
 def _files_in(root: Path, skipped: Collection[Path], named: Collection[Path]) -> Iterator[Path]:
-    """Yield the files under `root` as relative paths, without entering `skipped` or excluded
-    folders.
+    """Yield the files under `root` as relative paths. Don't enter `skipped` or excluded folders.
 
     `named` has the relative paths that the commands mention.
     """

@@ -160,7 +160,9 @@ def test_corrections_become_the_job_table() -> None:
     table = job_table(["training=supervised", 'model = "Net"', "rows=30"])
     tables = {"run": {"run": "reef"}, "job": table, "launch": {"command": "train"}}
     job = (
-        sites_in(tomllib.loads(run_file_text(tables, ["here"], "", "reef", NO_RUN))).run_file().job
+        sites_in(tomllib.loads(run_file_text(tables, ["here"], "", "reef", NO_RUN)))
+        .syncer_settings()
+        .job
     )
     assert (job.training, job.model, job.rows) == ("supervised", "Net", 30)
     with pytest.raises(SettingsError, match="KEY=VALUE"):

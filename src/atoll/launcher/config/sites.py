@@ -145,7 +145,7 @@ class SitesFile:
     syncer: SiteTable
     sites: tuple[SiteTable, ...]
 
-    def run_file(self, M: int = 0, **service: object) -> SyncerSettings:
+    def syncer_settings(self, M: int = 0, **service: object) -> SyncerSettings:
         """Build the syncer's settings.
 
         `M` (the expected number of sites) and the [service] values are defaults, which the file
@@ -183,7 +183,9 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
         if names.count(taken) > 1:
             raise SettingsError(f"the name {taken!r} is taken: give each site its own")
     file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
-    file.run_file(price_per_hour=1.0)  # to check the rest. The real prices depend on the engines
+    file.syncer_settings(
+        price_per_hour=1.0
+    )  # to check the rest. The real prices depend on the engines
     return file
 
 
@@ -220,7 +222,11 @@ def read_sites(path: Path, name: str) -> SitesFile:
 
 def read_settings(path: Path, name: str) -> SyncerSettings:
     """Read a run file with or without sites, for a syncer. Raises SettingsError."""
-    return read_sites(path, name).run_file() if "site" in read_toml(path) else read_run_file(path)
+    return (
+        read_sites(path, name).syncer_settings()
+        if "site" in read_toml(path)
+        else read_run_file(path)
+    )
 
 
 def names_of(name: str, count: int) -> list[str]:
