@@ -345,6 +345,6 @@ def _processes(campaign: Campaign) -> Iterator[tuple[str, str, int]]:
     """The role, name and id of every process of the campaign."""
     yield "launcher", "launcher", os.getpid()
     yield "links", "links", campaign.links.pid
-    for name in campaign.session.launch.core.parts:
+    for name in campaign.session.launch.known.parts:
         if pid := pid_of(campaign.orders, name):
             yield "syncer" if name == "syncer" else "learner", name, pid

@@ -40,7 +40,7 @@ def draw(
     mpl.use("Agg")
     from matplotlib import pyplot as plt
 
-    names = list(campaign.session.launch.core.parts)
+    names = list(campaign.session.launch.known.parts)
     height = 4.2 + 0.16 * len(names) if len(names) > 12 else 4.6 + 0.3 * len(names)
     ratios = [1.5, 1.5, max(3.0, 0.17 * len(names) * 1.6)]
     figure, (top, middle, bottom) = plt.subplots(
