@@ -279,10 +279,11 @@ class Costs:
 def costs_of(campaign: Campaign, report: Report) -> tuple[Costs, Measured]:
     """The costs of a finished campaign."""
     tapes = read_tapes(campaign.session.folder.tapes)
-    measured = measure(tapes, campaign.session.launch.began_s, campaign.begun_s)
-    file, struck = campaign.file, [each.fault for each in campaign.injector.struck]
-    end_s = min(campaign.begun_s + 60 * campaign.minutes, campaign.ended_s)
-    window, wall_s = (round(campaign.begun_s, 2), round(end_s, 2)), end_s - campaign.begun_s
+    begun_s = campaign.timeline.begun_s
+    measured = measure(tapes, campaign.session.launch.began_s, begun_s)
+    file, struck = campaign.file, [each.fault for each in campaign.injector.injected]
+    end_s = min(begun_s + 60 * campaign.minutes, campaign.ended_s)
+    window, wall_s = (round(begun_s, 2), round(end_s, 2)), end_s - begun_s
     step_s = mean_step_s(campaign.root)
     pace = Pace(file.local.learners, file.train.step_tokens, step_s)
     at_pace = replace(pace, step_s=file.local.min_step_s)

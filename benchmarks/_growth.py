@@ -100,7 +100,7 @@ class Growth:
 
     def poll(self, campaign: Campaign) -> None:
         now_s = campaign.now_s
-        if campaign.begun_s < 0 or now_s < self._last_s + EVERY_S:
+        if not campaign.timeline.has_begun or now_s < self._last_s + EVERY_S:
             return
         self._last_s = now_s
         for role, name, pid in _processes(campaign):

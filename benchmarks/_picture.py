@@ -47,8 +47,8 @@ def draw(
         3, 1, figsize=(11, height), sharex=True, height_ratios=ratios, layout="constrained"
     )
     _goodput(top, campaign, costs, found, without)
-    _attendance(middle, found.rounds, campaign.begun_s)
-    _faults(bottom, costs.report.fault_list, names, campaign.begun_s)
+    _attendance(middle, found.rounds, campaign.timeline.begun_s)
+    _faults(bottom, costs.report.fault_list, names, campaign.timeline.begun_s)
     for axis in (top, middle, bottom):
         axis.spines[["top", "right"]].set_visible(False)
         axis.set_xlim(0, (costs.window_s[1] - costs.window_s[0]) / 60)

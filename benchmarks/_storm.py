@@ -49,7 +49,8 @@ class Busy:
 
     def poll(self, campaign: Campaign) -> None:
         now = (campaign.now_s, busy_cores_s())
-        if 0 <= campaign.storm_s <= 60 * campaign.minutes:
+        timeline = campaign.timeline
+        if timeline.has_begun and campaign.now_s - timeline.begun_s <= timeline.length_s:
             self._last = now
             if not self._first[0]:
                 self._first = now

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from atoll.core.settings import SettingsError
-from atoll.demo.chaos.campaign import HEAL_S, WARM_ROUNDS, run_for
 from atoll.demo.chaos.fault_file import (
     FaultFile,
     StormSettings,
@@ -18,6 +17,7 @@ from atoll.demo.chaos.fault_file import (
     read_fault_file,
 )
 from atoll.demo.chaos.kinds import KINDS, SYNCER
+from atoll.demo.chaos.timeline import HEAL_S, WARM_ROUNDS, with_budget_for_storm
 from atoll.demo.file import read_demo_file
 
 STORMS = Path(__file__).resolve().parents[3] / "configs" / "storms"
@@ -38,7 +38,8 @@ def test_all_fault_files_of_the_project_are_valid(path: Path) -> None:
 def test_budget_lasts_until_the_last_fault_can_heal() -> None:
     run = read_demo_file(STORMS / "micro-3.toml")
     slow = replace(run, local=replace(run.local, min_step_s=3.0))
-    steps = run_for(slow, minutes=10.0).syncer.run.budget_tokens / run.train.step_tokens
+    longer = with_budget_for_storm(slow, minutes=10.0)
+    steps = longer.syncer.run.budget_tokens / run.train.step_tokens
     warm_s = WARM_ROUNDS * run.syncer.protocol.H * 3.0
     assert steps / run.local.learners * 3.0 >= warm_s + 600.0 + HEAL_S
 

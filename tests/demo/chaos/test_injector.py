@@ -14,7 +14,7 @@ import pytest
 
 from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.faults import Targets
-from atoll.demo.chaos.injector import Injector, Struck
+from atoll.demo.chaos.injector import InjectedFault, Injector
 from atoll.demo.chaos.network import Links
 from atoll.demo.report import Fault
 
@@ -70,12 +70,12 @@ def test_fault_waits_for_its_target_without_a_limit(
     assert isinstance(injector.clock, FastClock)
     clock = injector.clock
     wait_until(lambda: clock.looks > 10)
-    assert injector.struck == [] and not injector.is_over
+    assert injector.injected == [] and not injector.is_over
     with subprocess.Popen(
         [sys.executable, "-c", SLEEPER, tmp_path], stdin=subprocess.PIPE
     ) as child:
         wait_until(lambda: injector.is_over)
-        assert len(injector.struck) == 1 and injector.left_out == []
+        assert len(injector.injected) == 1 and injector.left_out == []
         assert child.wait(LIMIT_S) == -signal.SIGKILL
 
 
@@ -86,7 +86,7 @@ def test_fault_that_still_waits_at_the_end_is_skipped(
     injector = injector_of([kill])
     injector.begin()
     injector.stop()
-    assert injector.struck == [] and injector.left_out == [kill]
+    assert injector.injected == [] and injector.left_out == [kill]
 
 
 def status(merges: int, incarnation: int, step: int, *merged: str) -> Any:
@@ -102,9 +102,9 @@ def test_killed_learner_is_back_when_its_new_work_is_merged(
     injector_of: Callable[[list[TimedFault]], Injector],
 ) -> None:
     injector = injector_of([])
-    kill = Struck(Fault("site-0", "kill", 1.0, 1.0), for_s=0.0, incarnation=3)
-    syncer = Struck(Fault("syncer", "kill_syncer", 1.0, 1.0), for_s=0.0)
-    injector.struck += [kill, syncer]
+    kill = InjectedFault(Fault("site-0", "kill", 1.0, 1.0), for_s=0.0, incarnation=3)
+    syncer = InjectedFault(Fault("syncer", "kill_syncer", 1.0, 1.0), for_s=0.0)
+    injector.injected += [kill, syncer]
     looks = [
         {},
         status(8, 3, 50, "site-0"),
@@ -114,6 +114,6 @@ def test_killed_learner_is_back_when_its_new_work_is_merged(
     ]
     back = []
     for look in looks:
-        injector.note(look)
-        back.append((kill.is_back, syncer.is_back))
+        injector.note_recoveries(look)
+        back.append((kill.has_recovered, syncer.has_recovered))
     assert back == [(False, False), (False, False), (False, True), (False, True), (True, True)]

@@ -23,7 +23,7 @@ from atoll.common.store.log.snapshots import SNAPSHOTS, read_snapshot
 from atoll.deleting import delete_file
 from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.kinds import KINDS, SYNCER
-from atoll.demo.chaos.network import WHOLE, Links
+from atoll.demo.chaos.network import HEALTHY, Links
 from atoll.demo.chaos.orders import DISK_FULL, order_for, pid_of
 from atoll.demo.chaos.proxy import Shape
 
@@ -32,8 +32,8 @@ SLOW = Shape(mbit_s=1.0, delay_s=0.1)
 LOSSY = Shape(loss=0.02)
 SHAPES: dict[str, tuple[Shape, Shape]] = {
     "cut": (CUT, CUT),
-    "cut_up": (CUT, WHOLE),
-    "cut_down": (WHOLE, CUT),
+    "cut_up": (CUT, HEALTHY),
+    "cut_down": (HEALTHY, CUT),
     "slow": (SLOW, SLOW),
     "lossy": (LOSSY, LOSSY),
 }
@@ -71,13 +71,10 @@ class Targets:
             order_for(self.orders, fault.who).write_text(fault.kind)
         elif KINDS[fault.kind].group == "freeze":
             self._frozen[fault.who] = pid
-            self._tell_frozen()
+            self._report_frozen_to_proxy()
             _send(pid, signal.SIGSTOP)
         else:
-            _send(pid, signal.SIGKILL)
-            until_s = time.monotonic() + DEATH_S
-            while pid_of(self.orders, fault.who) == pid and time.monotonic() < until_s:
-                time.sleep(0.01)
+            self._kill_and_wait(fault.who, pid)
             if fault.kind == "torn_log":
                 return tear_log(self.run_dir)
             if fault.kind == "torn_snapshot":
@@ -88,7 +85,7 @@ class Targets:
         """End the active fault of the process named `who`, if it has one."""
         if who in self._frozen:
             _send(self._frozen.pop(who), signal.SIGCONT)
-            self._tell_frozen()
+            self._report_frozen_to_proxy()
         delete_file(order_for(self.orders, who))
         if who == SYNCER:
             delete_file(self.orders / DISK_FULL)
@@ -102,8 +99,15 @@ class Targets:
         for who in (SYNCER, *self.learners):
             self.lift(who)
 
-    def _tell_frozen(self) -> None:
-        self.links.frozen(list(self._frozen.values()))
+    def _kill_and_wait(self, who: str, pid: int) -> None:
+        _send(pid, signal.SIGKILL)
+        until_s = time.monotonic() + DEATH_S
+        while pid_of(self.orders, who) == pid and time.monotonic() < until_s:
+            time.sleep(0.01)
+
+    def _report_frozen_to_proxy(self) -> None:
+        """The proxy resumes the frozen processes if this process dies."""
+        self.links.set_frozen(list(self._frozen.values()))
 
 
 def _send(pid: int, number: signal.Signals) -> None:
@@ -131,14 +135,14 @@ def tear_snapshot(run_dir: Path) -> str:
     """
     blobs = FolderBlobs(run_dir)
     last_two = own_names(blobs, SNAPSHOTS)[-2:]
-    if len(last_two) < 2 or not all(_is_whole(blobs, name) for name in last_two):
+    if len(last_two) < 2 or not all(_is_intact(blobs, name) for name in last_two):
         return "no damage: there weren't two intact snapshots"
     newest = run_dir / last_two[-1]
     os.truncate(newest, newest.stat().st_size // 2)
     return f"the second half of {newest.name} is gone"
 
 
-def _is_whole(blobs: FolderBlobs, name: str) -> bool:
+def _is_intact(blobs: FolderBlobs, name: str) -> bool:
     try:
         return read_snapshot(blobs, name) is not None
     except LogDamaged:

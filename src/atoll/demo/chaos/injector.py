@@ -31,18 +31,19 @@ def versions_in(status: Status) -> list[int]:
 
 
 @dataclass(slots=True)
-class Struck:
+class InjectedFault:
     """An injected fault, and whether its target has recovered."""
 
     fault: Fault
     """The fault as the report lists it."""
     for_s: float
+    """How long the fault lasts."""
     incarnation: int = 0
     """The learner's incarnation when it was hit. The number increases whenever it joins again."""
-    back_s: float = -1.0
-    """When the syncer's status showed that the target had recovered."""
-    merges: int | None = None
-    """The run's merge count when recovery could begin. See `Injector._has_recovered`."""
+    recovered_s: float = -1.0
+    """When the syncer's status showed that the target had recovered; -1 before that."""
+    merges_before: int | None = None
+    """The run's merge count when recovery could begin. See `Injector._shows_recovery`."""
 
     @property
     def is_lifted(self) -> bool:
@@ -50,16 +51,17 @@ class Struck:
         return self.fault.over_s >= 0
 
     @property
-    def is_back(self) -> bool:
+    def has_recovered(self) -> bool:
         """Whether the target has recovered, so that it may be hit again."""
-        return self.back_s >= 0
+        return self.recovered_s >= 0
 
 
 @dataclass(slots=True)
 class Injector:
     """Injects `faults` on schedule, in a background thread.
 
-    Call `begin` once all learners are training, `note` with each new status, and finally `stop`.
+    Call `begin` once all learners are training, `note_recoveries` with each new status, and finally
+    `stop`.
     """
 
     faults: list[TimedFault]
@@ -67,7 +69,7 @@ class Injector:
     say: Callable[[str, str], None]
     """Shows a message to the user. It takes the target's name and the text."""
     clock: Callable[[], float]
-    struck: list[Struck] = field(default_factory=list)
+    injected: list[InjectedFault] = field(default_factory=list)
     """All faults injected so far."""
     left_out: list[TimedFault] = field(default_factory=list)
     """Faults that were still waiting when the run was stopped."""
@@ -88,20 +90,27 @@ class Injector:
         """Whether all faults have been injected and have ended."""
         return self._thread is not None and not self._thread.is_alive()
 
-    def note(self, status: Status) -> None:
+    def recovery_times_s(self) -> list[float] | None:
+        """When each fault's target recovered. None while a fault or a recovery is still to come."""
+        if self.is_over and all(each.has_recovered for each in self.injected):
+            return [each.recovered_s for each in self.injected]
+        return None
+
+    def note_recoveries(self, status: Status) -> None:
         """Note which targets have recovered. `status` is empty if the syncer didn't answer."""
         now_s, learners = self.clock(), status.get("learners", {})
         for name, member in learners.items():
             self._incarnations[name] = max(
                 int(member["incarnation"]), self._incarnations.get(name, 0)
             )
-        for struck in list(self.struck):  # a copy, because the injector's thread adds to it
-            if struck.is_lifted and not struck.is_back and self._has_recovered(struck, status):
-                struck.back_s = now_s
-                fault = struck.fault
+        for injected in list(self.injected):  # a copy, because the injector's thread adds to it
+            is_recovering = injected.is_lifted and not injected.has_recovered
+            if is_recovering and self._shows_recovery(status, injected):
+                injected.recovered_s = now_s
+                fault = injected.fault
                 self.say(fault.who, f"is back, {now_s - fault.at_s:.1f} s after {fault.kind}")
 
-    def _has_recovered(self, struck: Struck, status: Status) -> bool:
+    def _shows_recovery(self, status: Status, injected: InjectedFault) -> bool:
         """Whether the status shows that a fault's target has recovered.
 
         The syncer has recovered once it merges again. A learner has recovered once P merges (P =
@@ -109,20 +118,22 @@ class Injector:
         kill, counting starts at the restarted learner's first step, because work from before the
         kill may still be merged.
         """
-        versions, who = versions_in(status), struck.fault.who
+        versions, who = versions_in(status), injected.fault.who
         if not versions:
             return False
-        if struck.fault.kind == KILL:
+        if injected.fault.kind == KILL:
             member = status["learners"].get(who, {"incarnation": 0})
-            if member["incarnation"] <= struck.incarnation or not member["step"]:
+            has_restarted = member["incarnation"] > injected.incarnation
+            if not (has_restarted and member["step"]):
                 return False
-        if struck.merges is None:
-            struck.merges = sum(versions)
-        merges = sum(versions) - struck.merges
+        # Each merge raises one fragment's version by 1.
+        if injected.merges_before is None:
+            injected.merges_before = sum(versions)
+        num_merges = sum(versions) - injected.merges_before
         if who == SYNCER:
-            return merges > 0
+            return num_merges > 0
         is_merged = who in status["learners"] and status["learners"][who]["merged_in"] > 0
-        return merges >= len(versions) and is_merged
+        return num_merges >= len(versions) and is_merged
 
     def stop(self) -> None:
         """Stop injecting faults, and end all active ones."""
@@ -130,11 +141,11 @@ class Injector:
         if self._thread is not None:
             self._thread.join(STOP_S)
         self.targets.lift_all()
-        for struck in self._active():
-            struck.fault.over_s = round(self.clock(), 2)
+        for injected in self._active():
+            injected.fault.over_s = round(self.clock(), 2)
 
-    def _active(self) -> list[Struck]:
-        return [struck for struck in self.struck if not struck.is_lifted]
+    def _active(self) -> list[InjectedFault]:
+        return [each for each in self.injected if not each.is_lifted]
 
     def _run(self) -> None:
         waiting = list(self.faults)
@@ -144,10 +155,10 @@ class Injector:
             for fault in [fault for fault in waiting if fault.at_s <= now_s]:
                 if self._inject_if_ready(fault, now_s - fault.at_s):
                     waiting.remove(fault)
-            for struck in self._active():
-                if self.clock() >= struck.fault.at_s + struck.for_s:
-                    self.targets.lift(struck.fault.who)
-                    struck.fault.over_s = round(self.clock(), 2)
+            for injected in self._active():
+                if self.clock() >= injected.fault.at_s + injected.for_s:
+                    self.targets.lift(injected.fault.who)
+                    injected.fault.over_s = round(self.clock(), 2)
             time.sleep(TICK_S)
         self.left_out = waiting
 
@@ -156,18 +167,18 @@ class Injector:
 
     def _inject_if_ready(self, fault: TimedFault, late_s: float) -> bool:
         """Inject a fault if its target is ready. Returns whether it was injected."""
-        earlier = [struck for struck in self.struck if struck.fault.who == fault.who]
+        earlier = [each for each in self.injected if each.fault.who == fault.who]
         last = earlier[-1] if earlier else None
         if last is not None and not last.is_lifted:
             return False
-        if last is not None and not last.is_back and late_s < PATIENCE_S:
+        if last is not None and not last.has_recovered and late_s < PATIENCE_S:
             return False
-        listed = Fault(fault.who, fault.kind, at_s=round(self.clock(), 2))
-        struck = Struck(listed, fault.for_s, self._incarnations.get(fault.who, 0))
+        reported = Fault(fault.who, fault.kind, at_s=round(self.clock(), 2))
+        injected = InjectedFault(reported, fault.for_s, self._incarnations.get(fault.who, 0))
         note = self.targets.begin(fault)
         if note is None:
             return False
-        self.struck.append(struck)
+        self.injected.append(injected)
         lasts = f" for {fault.for_s:g} s" if fault.for_s else ""
         details = f" ({note})" if note else ""
         self.say(fault.who, f"was hit by a fault: {fault.kind}{lasts}{details}")

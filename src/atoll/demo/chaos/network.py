@@ -19,8 +19,7 @@ from atoll.demo.chaos.proxy import Shape
 ANSWER_S = 30.0
 STOP_S = 10.0
 
-WHOLE = Shape()
-"""A link without a fault."""
+HEALTHY = Shape()
 
 
 class LinksError(SettingsError):
@@ -58,7 +57,7 @@ class Links:
         )
         self.ports = json.loads(self._line())
 
-    def shape(self, links: list[int], up: Shape = WHOLE, down: Shape = WHOLE) -> None:
+    def shape(self, links: list[int], up: Shape = HEALTHY, down: Shape = HEALTHY) -> None:
         """Change how these links behave. `up` is the direction towards the syncer."""
         self._order({"links": links, "up": asdict(up), "down": asdict(down)})
 
@@ -66,7 +65,7 @@ class Links:
         """Break the open connections on these links: `what` is `reset` or `half_open`."""
         self._order({"links": links, "act": what})
 
-    def frozen(self, pids: list[int]) -> None:
+    def set_frozen(self, pids: list[int]) -> None:
         """Tell the proxy which processes are frozen. It resumes them if this process dies."""
         self._order({"frozen": pids})
 

@@ -44,12 +44,8 @@ class DiskOnOrders(Disk):
         return 0 if self._full.exists() else super().free_bytes(path)
 
 
-def obeying(orders: Path, name: str) -> tuple[str, ...]:
-    """The command prefix that replaces `atoll`, so that the process simulates ordered faults.
-
-    The command runs `victim.py`. `orders` is the folder of orders, and `name` is the process's
-    name.
-    """
+def victim_command(orders: Path, name: str) -> tuple[str, ...]:
+    """The command that replaces `atoll` for process `name`, so that it obeys the `orders`."""
     return (sys.executable, "-m", "atoll.demo.chaos.victim", str(orders.absolute()), name)
 
 

@@ -5,7 +5,7 @@
 ORDERS is the folder in which the injector creates a file to order a fault (see `orders.py`), and
 NAME is this process's name. This module patches the clock, the disk and what a learner uploads. The
 commands themselves know nothing about fault injection, so a *lie* (a falsified pseudo-gradient)
-goes through encoding and the syncer's checks like an honest one.
+goes through encoding and the syncer's checks like an honest_tiles one.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from atoll.learner.learner import Learner
 from atoll.learner.transfers import Transfers
 from atoll.tensors.tile_files import TileFile
 
-CLAIMS = 60
+BOAST_FACTOR = 60
 """The factor by which the `boast` fault inflates token counts. It is just below the syncer's limit.
 """
 
@@ -42,24 +42,26 @@ LIES: dict[str, Callable[[Tensor], Tensor]] = {
     "noise": _noise,
     "boast": torch.zeros_like,
 }
-"""For each kind of lie, a function from the honest pseudo-gradient to the one that is sent."""
+"""For each kind of lie, a function from the honest_tiles pseudo-gradient to the one that is sent."""
 
 
 def lie_on_orders(orders: Path, name: str) -> None:
     """Patch this process's learner to falsify its uploads while a lie is ordered."""
     order = order_for(orders, name)
-    honest, step = Transfers.wait_for_tiles, Learner.step
+    honest_tiles, step = Transfers.wait_for_tiles, Learner.step
 
-    def encoded(self: Transfers, operation: CutOperation) -> list[TileFile]:
-        payload, kind = honest(self, operation), kind_in(order)
+    def falsified_tiles(self: Transfers, operation: CutOperation) -> list[TileFile]:
+        payload, kind = honest_tiles(self, operation), kind_in(order)
         if kind not in LIES or operation.id is None:
             return payload
         return [TileFile.of(file.codec, LIES[kind](file.values())) for file in payload]
 
     def boasting_step(self: Learner, *, tokens: Any, **more: Any) -> bool:
-        return step(self, tokens=CLAIMS * tokens if kind_in(order) == "boast" else tokens, **more)
+        return step(
+            self, tokens=BOAST_FACTOR * tokens if kind_in(order) == "boast" else tokens, **more
+        )
 
-    Transfers.wait_for_tiles = encoded  # type: ignore[method-assign]
+    Transfers.wait_for_tiles = falsified_tiles  # type: ignore[method-assign]
     Learner.step = boasting_step  # type: ignore[method-assign]
 
 
