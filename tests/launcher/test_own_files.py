@@ -8,7 +8,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from atoll.common.protocol import site
-from atoll.learner.adapter import own_files
+from atoll.learner.adapter import own_files, written_files
 from atoll.learner.unedited import hooks
 
 
@@ -16,7 +16,7 @@ from atoll.learner.unedited import hooks
 def shared_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(site.CLAIMS, str(tmp_path))
-    monkeypatch.setattr(own_files, "_warned_about", [])
+    monkeypatch.setattr(written_files, "_warned_about", [])
     monkeypatch.setattr(own_files, "_remarks", [])
 
 
@@ -26,14 +26,14 @@ def test_sites_that_write_the_same_result_are_warned_once(
     for name in ("ann", "ann", "bob"):
         monkeypatch.setenv(site.NAME, name)
         for file in (".cache/config.json", "/hub/config.json", f"{name}.pt", "last.pt", "best.pt"):
-            own_files.warn_if_shared(file)
+            written_files.warn_if_shared(file)
     assert [record.args for record in caplog.records] == [("ann", "last.pt")]
 
 
 def test_script_can_save_although_the_claims_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(site.NAME, "ann")
     monkeypatch.setenv(site.CLAIMS, "/dev/null/claims")
-    own_files.warn_if_shared("last.pt")
+    written_files.warn_if_shared("last.pt")
 
 
 def test_output_folder_is_only_mentioned_if_it_is_used(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,7 +24,7 @@ from atoll.common.store.disk import write_whole
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
 from atoll.launcher.working_folder import EXCLUSION_FILES
-from atoll.learner.adapter.own_files import is_result
+from atoll.learner.adapter.written_files import is_result
 
 SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".jsonnet", ".toml", ".cfg", ".ini", ".gin")
 """The suffixes of code and config files."""

@@ -28,6 +28,7 @@ from typing import Any
 
 from atoll.common.protocol import site
 from atoll.learner.adapter import own_files
+from atoll.learner.adapter.written_files import note_written_files
 from atoll.learner.patching import wrap
 from atoll.learner.unedited.guess.command import data_source
 
@@ -58,7 +59,7 @@ def watch_optimizers(torch: ModuleType) -> None:
     # Every training imports torch, so this is also the place for the general setup.
     os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])  # a digest of the data's arguments
     _forward_warnings()
-    own_files.note_written_files()
+    note_written_files()
     register_optimizer_step_pre_hook(before_step)
     sampler_hook.watch(may_be_any_loop)
     if site.WAIT_FOR_OPTIMIZER not in os.environ:  # `atoll run --wait-for-optimizer`

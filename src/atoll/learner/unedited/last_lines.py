@@ -40,7 +40,7 @@ from atoll.core import problems
 from atoll.core.explain import explain
 from atoll.core.outcomes import RunEnded
 from atoll.learner.adapter.final_model import await_end, install_final_model
-from atoll.learner.adapter.own_files import warn_if_shared
+from atoll.learner.adapter.written_files import warn_if_shared
 from atoll.learner.errors import TrainingOver
 from atoll.learner.local_model import LocalModel
 from atoll.learner.patching import not_copied, wrap
