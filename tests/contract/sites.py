@@ -51,7 +51,8 @@ from atoll.learner.adapter.inputs import Inputs
 from atoll.learner.channel import Channel
 from atoll.learner.data import RESERVE_STEPS, SharedSamples
 from atoll.learner.dataloader.dealing import WHOLE_STEPS
-from atoll.learner.dataloader.streams import MARGIN_STEPS, StreamSeat
+from atoll.learner.dataloader.site_streams import MARGIN_STEPS
+from atoll.learner.dataloader.streams import StreamSeat
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import SiteSpec
 from contract.cases import FOR_EVER_S, LOOPS, MAX_ALONE_S, Case, Machine

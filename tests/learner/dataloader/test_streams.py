@@ -11,7 +11,8 @@ import pytest
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from atoll.core.messages import RunProgress
-from atoll.learner.dataloader.streams import MOST_SKIPPED, StreamSeat, divide_stream
+from atoll.learner.dataloader.site_streams import MOST_SKIPPED, divide_stream
+from atoll.learner.dataloader.streams import StreamSeat
 
 
 class Numbers(IterableDataset[int]):

@@ -4,8 +4,13 @@ The adapter calls `assign` and `join` before the loop, `begin_batch` and `step` 
 `close` after it. `assign` and `join` are separate because the batch has to be divided before the
 trainer builds its loop, while the model may only exist later.
 
-For a streaming dataset, each site has a *seat*: a number that decides which of the stream's samples
-it reads (`dataloader/streams.py`). For a map-style dataset, the `Dealer` chooses them.
+`Site` mostly passes these calls on to helpers, which `join` creates:
+
+    `Dealer`          chooses this site's batches from a map-style dataset
+    `SiteStreams`     chooses its samples from an `IterableDataset`
+    `Forwards`        counts tokens and picks up the loss, with a hook on the model
+    `Inputs`          takes checksums of batches, to detect sites that train on the same data
+    `DivisionCheck`   warns if a batch that should be divided isn't
 
 Calling `assign` is optional. Without it, the site has no *plan* (a job with its assignment), and
 keeps its own batch. The *supervisor* is `atoll run`, which restarts a crashed site. An *unedited
@@ -25,7 +30,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
@@ -44,10 +48,11 @@ from atoll.learner.adapter.division_check import DivisionCheck
 from atoll.learner.adapter.final_model import install_final_model, tell_loop_has_ended
 from atoll.learner.adapter.forwards import Forwards, num_tokens
 from atoll.learner.adapter.inputs import Inputs
+from atoll.learner.adapter.job_defaults import check_job, completed_job
 from atoll.learner.dataloader.dealing import Dealer
 from atoll.learner.dataloader.loaders import inner_loader
-from atoll.learner.dataloader.sampler_hook import is_stream, num_prefetched
-from atoll.learner.dataloader.streams import StreamSeat, divide_stream, seat_of
+from atoll.learner.dataloader.sampler_hook import is_stream
+from atoll.learner.dataloader.site_streams import SiteStreams
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.join import count_processes, join_with, terms_of
@@ -57,13 +62,11 @@ from atoll.learner.local_model import LocalModel, unwrapped
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.site_options import SiteOptions
 
-TOO_LARGE_STEPS = 3
+MAX_OVERSIZED_STEPS = 3
 """Raise after this many steps in a row with too many batches. A single one is normal after a step
 that a GradScaler has skipped.
 """
 NOT_READ = "the loop doesn't read the loader that Atoll was given, or had already begun to read it"
-NO_CLIPPING = 1e18
-"""A gradient-clipping limit this high means that clipping is off."""
 LENGTH_TWICE = (
     "Atoll divides this trainer's length by itself, so {length:N} would make the run too short. "
     "Write the number without a placeholder"
@@ -116,7 +119,7 @@ class Site:
         """Start counting anew. A trainer that trains twice joins twice."""
         self._pause: ExitStack | None = None
         """During a `pause`: the open `learner.merged()` block."""
-        self._is_over = False
+        self._must_stop = False
         """Whether `step` has returned False."""
         self._num_steps = 0
         """How often `step` was called since `join`."""
@@ -124,14 +127,12 @@ class Site:
         """How often `begin_batch` was called in the current step."""
         self._step_tokens = 0
         """The tokens that `begin_batch` has counted in the current step."""
-        self._num_too_large = 0
+        self._num_oversized_steps = 0
         """How many steps in a row had more batches than the assigned accumulation."""
 
     @property
     def has_joined(self) -> bool:
-        """Whether `join` has been called successfully. A trainer may evaluate or log before
-        that.
-        """
+        """Whether `join` has succeeded. A trainer may evaluate or log before that."""
         return hasattr(self, "learner")
 
     # ------------------------------------------------------------ before the loop
@@ -143,19 +144,9 @@ class Site:
         `JoinError`.
         """
         site.refuse_second_training()
-        _check_job(job)
+        check_job(job)
         self._terms = terms = terms_of(self._invite, self._name, self._options)
-        same_data = self._options.same_data
-        # Processes that get the same samples, as in tensor parallelism, count as one replica.
-        processes_per_replica = 1 if same_data is None else dist.get_world_size(same_data)
-        self.job = replace(
-            job,
-            data=replace(job.data, source=job.data.source or os.environ.get(site.DATA_SOURCE, "")),
-            epochs=float(job.epochs),
-            training=job.training if terms.job.training == "auto" else terms.job.training,
-            replicas=job.replicas or count_processes() // processes_per_replica,
-            clipping=float(job.clipping) if 0 < job.clipping < NO_CLIPPING else 0.0,
-        )
+        self.job = completed_job(job, terms, self._options)
         self._placeholders = Placeholders.from_text(os.environ.get(site.MARKS, ""))
         # `{length:N}` has shortened the training, but only a loop that Atoll can't stop needs that.
         if self._placeholders.is_shortened and not job.ends_itself:
@@ -200,8 +191,7 @@ class Site:
         # Choose this site's samples.
         self._dealer = Dealer(self._runtime, self._plan.job, self._plan.assignment)
         self.learner.hooks.append(self._dealer)  # so that closing the learner removes it
-        self._seats: list[StreamSeat] = []
-        """One for each stream that was shared. The last is the current one."""
+        self._streams = SiteStreams(self._runtime, self._plan.job, self._plan.assignment)
         return self.learner
 
     def _make_plan(self, steps_done: int) -> Plan | None:
@@ -225,9 +215,7 @@ class Site:
             return  # type: ignore[unreachable]
         inner_loader(loader)._iterator = None  # noqa: SLF001  # restart persistent workers
         if is_stream(loader):
-            batch_samples = (loader.batch_size or 1) * max(1, self._plan.job.replicas)
-            seat = self._take_seat(batch_samples, num_prefetched(loader))
-            divide_stream(loader, seat, self.learner.incarnation)
+            self._streams.share(loader, is_later_epoch=self._num_steps > 0)
         else:
             self._dealer.share(loader)
 
@@ -236,21 +224,7 @@ class Site:
         isn't a `DataLoader`. If the trainer has loaded a checkpoint, it has to restore the stream's
         position itself.
         """
-        seat = self._take_seat(batch_samples=1, prefetched_batches=0)
-        # A new seat first skips the samples that were trained before a restart.
-        if self._plan.job.steps_done:  # the trainer has already skipped them
-            seat.skip = 0
-        return seat.samples_of(batches)
-
-    def _take_seat(self, batch_samples: int, prefetched_batches: int) -> StreamSeat:
-        """Create the object that picks this site's samples from a new stream."""
-        seat = seat_of(self._runtime, self._plan.assignment, batch_samples, prefetched_batches)
-        if self._num_steps:  # a new loader for another epoch starts at its beginning
-            seat.skip = 0
-        self._seats.append(seat)
-        # Skipping may take long, and mustn't look like a hang.
-        self._runtime.keep_alive_by(lambda: seat.num_skipped)
-        return seat
+        return self._streams.share_batches(batches, is_later_epoch=self._num_steps > 0)
 
     def watch(self, model: nn.Module) -> None:
         """Count the tokens that go into this module, and take the loss from its output if it has
@@ -278,23 +252,23 @@ class Site:
         Pass `applied=False` if a GradScaler has skipped the step. If `atoll up` or `atoll run` has
         told the site to stop, this ends the process.
         """
+        self._num_steps += 1
         self._check_step()
         self._observe_step()
         counted_tokens = self._counted_tokens()
         loss = self._forwards.loss if loss is None else loss
-        self._is_over = not self.learner.step(
+        self._must_stop = not self.learner.step(
             tokens=tokens or counted_tokens, loss=loss, applied=applied
         )
-        if self._is_over:
+        if self._must_stop:
             self._leave_if_told()
         self._dealer.stepped()
-        for seat in self._seats:
-            seat.stepped(self._runtime.run_progress)
-        return not self._is_over
+        self._streams.stepped()
+        return not self._must_stop
 
     def _observe_step(self) -> None:
         """Record what the model received in this step, for the next report to the syncer."""
-        seat = self._seats[-1] if self._seats else None
+        seat = self._streams.current_seat
         # Sites in different epochs may well have the same batches, so salt the checksums.
         salt = str(seat.start if seat else self._dealer.epoch)
         shapes = self._inputs.end_step(salt)
@@ -315,10 +289,9 @@ class Site:
     def _check_step(self) -> None:
         """Raise if the trainer doesn't do what it was assigned."""
         num_batches, self._num_step_batches = self._num_step_batches, 0
-        self._num_steps += 1
         if self._terms is None:  # nothing was assigned
             return
-        if self._is_over:
+        if self._must_stop:
             raise self._adapter_error("the trainer went on after `step` had returned False")
         if self._pause is not None:
             raise self._adapter_error("the trainer took a step during a `pause`")
@@ -328,9 +301,9 @@ class Site:
             raise self._adapter_error(NOT_READ)
         assigned = self.assignment.accumulation
         # Only check a trainer whose accumulation was lowered, since it may have ignored that.
-        is_too_large = num_batches > assigned and assigned < self.job.accumulation
-        self._num_too_large = self._num_too_large + 1 if is_too_large else 0
-        if self._num_too_large == TOO_LARGE_STEPS:
+        is_oversized = num_batches > assigned and assigned < self.job.accumulation
+        self._num_oversized_steps = self._num_oversized_steps + 1 if is_oversized else 0
+        if self._num_oversized_steps == MAX_OVERSIZED_STEPS:
             raise self._adapter_error(f"its steps have {num_batches} batches, and not {assigned}")
 
     def _adapter_error(self, how: str) -> JoinError:
@@ -428,7 +401,7 @@ class Site:
         runtime = self._runtime
         if runtime.is_closed:
             return
-        was_told_to_stop = self._is_over or runtime.notice.is_given  # by `step`, or by a signal
+        was_told_to_stop = self._must_stop or runtime.notice.is_given  # by `step`, or by a signal
         if not keep_weights:
             self.resume()
             if runtime.has_ended:  # the whole run is over
@@ -459,20 +432,9 @@ class Site:
             tell_loop_has_ended(runtime, self._invite)
 
 
-def _check_job(job: Job) -> None:
-    """Raise JoinError if the job's length or accumulation is invalid."""
-    if job.steps and job.epochs:
-        raise JoinError("a job has either steps or epochs: leave one of them out")
-    if job.epochs and not job.data.num_batches:
-        raise JoinError("a length in epochs needs a loader that has a length: give steps instead")
-    if job.accumulation < 1 or not (0 <= job.steps < math.inf and 0 <= job.epochs < math.inf):
-        raise JoinError("a job's accumulation has to be 1 or more, and its length 0 or more")
-
-
 def _with_checkpoint_in(folder: str, options: SiteOptions) -> SiteOptions:
     """Keep the site's copy of the model inside the trainer's output `folder`, unless another place
-    is configured. The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push
-    it.
+    is configured. Hugging Face's Trainer doesn't push subfolders whose names start with _.
     """
     has_place = options.checkpoint or os.environ.get(site.CHECKPOINT)
     if has_place or not folder or "://" in folder:  # not a local disk

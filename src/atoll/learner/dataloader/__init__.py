@@ -5,5 +5,5 @@ sampler_hook.py   patches `DataLoader`, so that Atoll can choose the indices of 
 epochs.py         makes any sampler produce the same order at all sites
 dealing.py        selects this site's batches from that order
 streams.py        divides an `IterableDataset`, which has no sampler
-options.py        chooses the options of the loader that `learner.batches` creates
+site_streams.py   applies that division to a trainer's loader
 """

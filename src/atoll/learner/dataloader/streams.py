@@ -1,5 +1,4 @@
-"""Divides an `IterableDataset` (a *stream*) among the sites, so that they train on different
-samples.
+"""Selects each site's samples from an `IterableDataset` (a *stream*).
 
 Atoll can't tell whether two sites have the same stream, so it never drops samples, and only
 reorders them. Each site has a *seat*: its number in the run, which it keeps after a restart. With M
@@ -15,40 +14,25 @@ sample. The cost is that a site reads M samples for each sample that it trains o
 
 The syncer records how far each seat has read, and at which positions seats were added
 (`core/workload/seats.py`). A site that starts or restarts skips ahead to its seat's position.
+`site_streams.py` applies this order to a trainer's loader.
 """
 
 from __future__ import annotations
 
-import logging
 from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import get_worker_info
 
-from atoll.core.job import Assignment
 from atoll.core.messages import RunProgress
 from atoll.core.workload.seats import MAX_ADDED_STREAM_SEATS
-from atoll.learner.dataloader.loaders import inner_loader
-from atoll.learner.runtime import LearnerRuntime
 
-MOST_SKIPPED = 10**6
-"""Skipping more samples than this would take minutes or hours."""
-RESHUFFLED = (
-    "the run has read %d samples of the stream, and skipping them would take long. This site "
-    "reshuffles the stream instead, so it may repeat its share of those samples"
-)
-MARGIN_STEPS = 4
-"""A site's information from the syncer is at most this many steps old."""
-EPOCHS_PER_START = 1000
-"""A reshuffled stream gets this many epoch numbers for each start of its site, so that no two
-starts use the same shuffle."""
 NEVER = 2**62
 """Fills the unused entries in the list of added seats, which has to stay sorted."""
 _POSITION, _HAS_STEPPED, _NUM_SKIPPED, _ADDED_AT = range(4)
 """The indices of the fields in `StreamSeat.shared`. The list of added seats comes last."""
-log = logging.getLogger("atoll.learner")
 
 
 class StreamSeat:
@@ -166,80 +150,3 @@ class _StreamReader:
         self.position += self.num_workers
         if self._is_first_worker:
             self._shared[_POSITION] = self.position
-
-
-def seat_of(
-    learner: LearnerRuntime, assignment: Assignment, batch_samples: int, num_prefetched: int
-) -> StreamSeat:
-    """Create the site's `StreamSeat`. One batch consumes `batch_samples` samples of the stream, and
-    the loader prefetches `num_prefetched` batches.
-    """
-    run = learner.run_progress
-    # A site with a stream of its own has nothing to divide.
-    num_expected_sites = learner.terms.protocol.M
-    num_seats = 1 if learner.terms.has_own_data else num_expected_sites
-    start = run.stream_position
-    if not start and run.in_steps:  # the run's length is in steps, and not in tokens
-        # This seat has read nothing, but an earlier run or a checkpoint may have trained some
-        # steps. Those are steps of the trainer's config, before Atoll divided its batch.
-        steps_done_before = run.skipped
-        batches_per_undivided_step = assignment.accumulation * assignment.division
-        start = steps_done_before * batches_per_undivided_step * batch_samples
-    # For each sample that the site trains on, it reads one sample for every seat.
-    margin_batches = num_prefetched + MARGIN_STEPS * assignment.accumulation
-    margin = margin_batches * batch_samples * (num_seats + len(run.added_at))
-    return StreamSeat(run, num_seats, start, margin)
-
-
-class SeatOrderedStream(IterableDataset[Any]):
-    """Wraps a stream to yield it in this site's order. Attribute access is forwarded to the stream,
-    except that `set_epoch` adds `first_epoch` to its argument.
-    """
-
-    def __init__(self, stream: Any, seat: StreamSeat, first_epoch: int) -> None:
-        # Bypass `__setattr__`, which forwards to the stream.
-        vars(self).update(_stream=stream, _seat=seat, _first_epoch=first_epoch)
-        if first_epoch:
-            self.set_epoch(0)
-
-    def __iter__(self) -> Iterator[Any]:
-        samples: Iterator[Any] = self._seat.samples_of(self._stream)
-        return samples
-
-    def __len__(self) -> int:
-        return len(self._stream)  # raises TypeError if it has none, which is how callers find out
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or name == "_stream":  # happens while a worker unpickles it
-            raise AttributeError(name)
-        found = getattr(self._stream, name)
-        if name == "set_epoch":
-            return lambda epoch: found(self._first_epoch + epoch)
-        return found
-
-    def __setattr__(self, name: str, value: object) -> None:
-        setattr(self._stream, name, value)  # a `worker_init_fn` may set the worker's range
-
-
-def divide_stream(loader: DataLoader[Any], seat: StreamSeat, incarnation: int) -> None:
-    """Make a loader read its stream in this site's order.
-
-    If skipping to the seat's position would take too long, the stream is reshuffled instead, by
-    giving it unused epoch numbers. `incarnation` selects them: it rises with each start of a site.
-    """
-    # Find the object whose `dataset` attribute is the stream.
-    owner = inner_loader(loader)
-    if type(owner.dataset).__name__ == "IterableDatasetShard":  # accelerate's sharding by rank
-        owner = owner.dataset
-    stream, first_epoch = owner.dataset, 0
-    if isinstance(stream, SeatOrderedStream):  # from an earlier training
-        stream = vars(stream)["_stream"]
-    if seat.skip > MOST_SKIPPED and hasattr(stream, "set_epoch"):
-        log.warning(RESHUFFLED, seat.skip)
-        seat.skip = 0
-        first_epoch = EPOCHS_PER_START * incarnation
-    elif seat.skip:
-        log.info("skipping %d samples of the stream, which the run has read", seat.skip)
-    if loader.num_workers:  # workers are separate processes
-        seat.shared.share_memory_()  # type: ignore[no-untyped-call]
-    vars(owner)["dataset"] = SeatOrderedStream(stream, seat, first_epoch)  # bypass `__setattr__`
