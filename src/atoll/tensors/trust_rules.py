@@ -1,0 +1,225 @@
+"""The rules for the pseudo-gradients (*work*) of trusted learners. `trust.judge` applies them.
+
+Nobody can tell whether a pseudo-gradient is good. But honest ones have about the same *strength*
+(their norm), and they *agree*: each has a positive cosine with the sum of the others. "Usual" means
+the median in this merge. These rules apply in order:
+
+1. A pseudo-gradient that is ten times as strong as usual comes from a broken device or loop. It is
+   left out.
+2. One that changes almost nothing is left out, so that it doesn't dilute the others. That happens
+   in reinforcement learning, at a site where all answers get the same reward.
+3. One that points in the opposite direction to the others is left out, if there are at least three
+   learners.
+4. More tokens mean less noise, so a learner that claims many more tokens than the others needs at
+   least half the usual agreement. Otherwise it only gets the usual weight.
+5. A pseudo-gradient that is stronger than usual is scaled down, unless one of these explains it:
+   - It agrees with the others. Say that the usual strength is 1. Noise of strength 9 is then
+     scaled down to 1. But work with strength 8 and a cosine of 0.4, from a learner that is 20
+     times as fast, counts in full.
+   - That strength is usual in the model as a whole. The embeddings of rare tokens hardly change,
+     until a learner encounters one of those tokens.
+   - Its learner changes other fragments less than usual. A site with Greek texts changes the
+     embeddings of Greek letters, and nobody else does.
+
+So a trusted learner that sends nonsense only changes the model by about its share.
+
+If the sites' data is non-IID (`core/workload/shares.py`), honest pseudo-gradients do oppose each
+other. Rule 3 is then off, and rule 5 only applies to those that are still too strong after the core
+has scaled them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from math import fsum
+from operator import mul
+from statistics import median_high, median_low
+
+from atoll.tensors.settings import OuterSettings
+from atoll.tensors.trust_records import (
+    ABSURD_STRENGTH,
+    CHANCE_AGREEMENT,
+    FIDELITY,
+    Claim,
+    Sums,
+    WorkHistory,
+)
+
+IDLE_SHARE = 0.01
+"""Work below this fraction of the usual strength is assumed to be nothing but weight decay."""
+OUTLIER_RATIO = 10
+"""Work that is this many times stronger than usual is an error."""
+MIN_SHARE_OF_PARAMETERS = 0.01
+"""For rule 1, the usual strength is taken to be at least this share of the parameters' norm."""
+MAX_OPPOSITION = 0.75
+"""How strongly work may oppose the others' work, relative to the usual agreement. The exact
+opposite of honest work scores 1. The highest score that we saw from an honest learner was 0.63.
+"""
+AGREEMENT_BONUS = 20.0
+"""For rule 5: work that agrees completely with the others may be 1 + AGREEMENT_BONUS times the
+usual strength.
+"""
+HEAVY_WEIGHT_RATIO = 4
+"""Rule 4 applies to work whose weight is more than this many times the usual weight."""
+MIN_LEARNERS = 3
+"""Agreement is only judged with at least this many learners. With two, either could be wrong."""
+
+
+class TrustedRules:
+    """Applies the rules to one merge of a fragment with `numel` values. Call `apply` once.
+
+    A `Claim` describes one pseudo-gradient. `rows` maps each claim's name to its index in `sums`.
+    """
+
+    def __init__(
+        self, fragment: int, numel: int, rows: dict[str, int], sums: Sums, history: WorkHistory
+    ) -> None:
+        self._fragment, self._numel = fragment, numel
+        self._rows, self._sums, self._history = rows, sums, history
+        self._model_usual = history.typical(numel)
+        """The usual strength in earlier merges of the whole model, for a fragment of this size."""
+        self._norms: dict[str, float] = {}
+        """The strength of each learner's work, by the learner's name."""
+        self.outliers: tuple[str, ...] = ()
+        """The names of the claims that broke a rule."""
+
+    def apply(self, claims: Sequence[Claim], outer: OuterSettings) -> list[Claim]:
+        """Return the claims to merge, with adjusted weights and scales, and update the history."""
+        if not claims:
+            return []
+        norms = self._norms = {
+            claim.learner: self._sums.squares[self._rows[claim.name]] ** 0.5 for claim in claims
+        }
+        self.outliers = _far_too_strong(claims, norms, self._sums, self._model_usual)
+        kept = [claim for claim in claims if claim.name not in self.outliers]
+        if not kept:
+            return _scaled_to_earlier_merges(claims[0], norms[claims[0].learner], self._sums, outer)
+
+        usual_weight = median_low([claim.weight for claim in kept])
+        norms_for_history = {claim.learner: norms[claim.learner] for claim in kept}
+        kept = self._without_idle(kept, usual_weight)
+        usual = median_low([norms[claim.learner] for claim in kept])
+        if usual or self._model_usual:  # otherwise there is no strength yet to compare with
+            accepted = []
+            for claim, agreement in self._judge_directions(kept, usual, usual_weight):
+                norm = norms[claim.learner]
+                # With too few learners to measure agreement, any strength counts as earned.
+                earned = _earned_strength(usual, agreement) if len(kept) >= MIN_LEARNERS else norm
+                limit = max(self._explained_strength(claim, usual), earned)
+                norms_for_history[claim.learner] = min(norm, limit)
+                accepted.append(_capped(claim, norm, limit))
+            kept = accepted
+        self._history.keep(self._fragment, self._numel, usual, norms_for_history)
+        return kept
+
+    def _without_idle(self, claims: list[Claim], usual_weight: float) -> list[Claim]:
+        """Rule 2. Idle work only counts as an outlier if it claims many tokens."""
+        norms = {claim.learner: self._norms[claim.learner] for claim in claims}
+        idle_below = IDLE_SHARE * median_high(norms.values())  # with two, use the stronger
+        idle = [claim for claim in claims if norms[claim.learner] < idle_below]
+        self.outliers += tuple(claim.name for claim in idle if _is_heavy(claim, usual_weight))
+        return [claim for claim in claims if claim not in idle]
+
+    def _judge_directions(
+        self, claims: list[Claim], usual: float, usual_weight: float
+    ) -> Iterator[tuple[Claim, float]]:
+        """Rules 3 and 4. Yields each claim that remains, with its agreement."""
+        agreements = [0.0] * len(claims)
+        if len(claims) >= MIN_LEARNERS:
+            rows = [self._rows[claim.name] for claim in claims]
+            strengths = [self._norms[claim.learner] for claim in claims]
+            agreements = agreements_among(rows, self._sums, strengths, usual)
+        usual_agreement = median_low(agreements)
+        # Rounding both vectors lowers their cosine by the square of the fidelity.
+        usual_fidelity = median_low([FIDELITY[claim.coding] for claim in claims])
+        can_judge = usual_agreement > CHANCE_AGREEMENT * usual_fidelity**2
+        for claim, agreement in zip(claims, agreements, strict=True):
+            is_opposed = can_judge and agreement < -MAX_OPPOSITION * usual_agreement
+            agrees_little = can_judge and agreement < usual_agreement / 2
+            if is_opposed and not claim.has_share:  # rule 3, which is off for non-IID data
+                self.outliers += (claim.name,)
+            elif agrees_little and _is_heavy(claim, usual_weight):  # rule 4
+                self.outliers += (claim.name,)
+                yield replace(claim, weight=usual_weight), agreement
+            else:
+                yield claim, agreement
+
+    def _explained_strength(self, claim: Claim, usual: float) -> float:
+        """The strength that the rest of the model justifies (rule 5).
+
+        The shortfall is the squared strength that the learner left unused in other fragments. With
+        a usual strength of 3 and a shortfall of 16, the result is sqrt(9 + 16) = 5.
+        """
+        shortfall = self._history.shortfall(claim.learner, self._fragment)
+        strength: float = (max(usual, self._model_usual) ** 2 + shortfall) ** 0.5
+        return strength
+
+
+def _is_heavy(claim: Claim, usual_weight: float) -> bool:
+    return claim.weight > HEAVY_WEIGHT_RATIO * usual_weight
+
+
+def _earned_strength(usual: float, agreement: float) -> float:
+    """The strength that agreement justifies (rule 5): 9 times the usual for a cosine of 0.4."""
+    return usual * (1 + AGREEMENT_BONUS * max(0.0, agreement))
+
+
+def _capped(claim: Claim, norm: float, limit: float) -> Claim:
+    """A copy of a claim whose scale reduces its strength (`norm`) to `limit`, if it is stronger."""
+    # With non-IID data, the core may have scaled the work down already.
+    strength = norm * min(1.0, claim.scale) if claim.has_share else norm
+    scale = claim.scale * limit / strength if strength > limit else claim.scale
+    return replace(claim, scale=scale)
+
+
+def _scaled_to_earlier_merges(
+    claim: Claim, norm: float, sums: Sums, outer: OuterSettings
+) -> list[Claim]:
+    """What to merge if all work broke rule 1: one claim, scaled to the strength of earlier merges.
+    The result is empty if those changed nothing.
+
+    Noise then cancels out over many merges, while real work adds up. Momentum amplifies it by at
+    most 1 / (1 - momentum), so it can't grow.
+    """
+    earlier_strength = (1 - outer.momentum) * sums.momentum_squares**0.5
+    scale = earlier_strength / norm
+    return [replace(claim, scale=scale)] if scale else []
+
+
+def agreements_among(
+    rows: list[int], sums: Sums, strengths: list[float], usual: float
+) -> list[float]:
+    """The cosine between each pseudo-gradient and the sum of the others, after those that are
+    stronger than `usual` were scaled down to it. `rows` has their indices in `sums`.
+    """
+    products = [[sums.products[row][column] for column in rows] for row in rows]
+    scales = [min(1.0, usual / norm) if norm else 0.0 for norm in strengths]
+    # With x the scaled vectors and S their sum: `with_all` is x·S, `whole` is S·S, `own` is x·x,
+    # and `others` is (S - x)·(S - x).
+    with_all = [
+        scale * fsum(map(mul, row, scales)) for scale, row in zip(scales, products, strict=True)
+    ]
+    whole = fsum(with_all)
+    cosines = []
+    for row, scale in enumerate(scales):
+        own = scale**2 * products[row][row]
+        others = whole - 2 * with_all[row] + own
+        cosines.append((with_all[row] - own) / max(1e-30, own * others) ** 0.5)
+    return cosines
+
+
+def _far_too_strong(
+    claims: Sequence[Claim], norms: dict[str, float], sums: Sums, model_usual: float
+) -> tuple[str, ...]:
+    """Rule 1: the names of the claims that are much stronger than the others and than earlier
+    merges, and are also large relative to the parameters.
+    """
+    per_round = {claim.name: norms[claim.learner] / max(1.0, claim.rounds) for claim in claims}
+    usual = max(model_usual, median_low(per_round.values()) if len(per_round) > 1 else 0.0)
+    momentum_norm = sums.momentum_squares**0.5
+    min_usual = MIN_SHARE_OF_PARAMETERS * sums.parameter_squares**0.5
+    if not usual and not momentum_norm:
+        return ()  # the first merge: there is nothing to compare with
+    limit = min(OUTLIER_RATIO * max(usual, momentum_norm, min_usual), ABSURD_STRENGTH)
+    return tuple(name for name, norm in per_round.items() if norm > limit)
