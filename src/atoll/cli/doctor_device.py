@@ -17,7 +17,7 @@ from atoll.cli.finding import Finding
 from atoll.common.machine import free_disk_bytes, free_memory_bytes
 from atoll.core.settings import ProtocolSettings
 from atoll.simulator.costs import needs_per_gpu
-from atoll.tensors.sizes import DISK_SHARE, Needs
+from atoll.tensors.needs import DISK_SHARE, Needs
 
 if TYPE_CHECKING:
     from atoll.demo.device_timing import Timed

@@ -27,7 +27,7 @@ from atoll.core.settings import usual_H
 from atoll.core.wording import shown_speed
 from atoll.simulator.prediction import Prediction
 from atoll.simulator.round_traffic import HOUR_S, MEGABIT_BYTES
-from atoll.tensors.sizes import DISK_SHARE
+from atoll.tensors.needs import DISK_SHARE
 
 
 class Row(NamedTuple):

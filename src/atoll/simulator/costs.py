@@ -11,8 +11,8 @@ the previous version. A *merger* is a worker process of the syncer.
 from __future__ import annotations
 
 from atoll.core.arithmetic import ceil_div
+from atoll.tensors.needs import Needs, process_needs
 from atoll.tensors.settings import Codec, Rule
-from atoll.tensors.sizes import Needs, process_needs
 
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
 

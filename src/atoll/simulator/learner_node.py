@@ -27,7 +27,7 @@ from atoll.core.learner.state import JOINING, OVER, TRAINING
 from atoll.core.workload.lease_reader import LeaseReader
 from atoll.simulator.learner_process import RECONNECT_S, LearnerProcess
 from atoll.simulator.network import SiteSpec
-from atoll.tensors.sizes import MAX_BUFFERS
+from atoll.tensors.needs import MAX_BUFFERS
 
 if TYPE_CHECKING:
     from atoll.simulator.world import World

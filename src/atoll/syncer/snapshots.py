@@ -58,7 +58,8 @@ from atoll.syncer.merger import MergerFailed
 from atoll.syncer.merger.orders import FULL
 from atoll.syncer.merger.pool import MergerPool
 from atoll.syncer.open_run import OpenRun
-from atoll.tensors.sizes import DISK_SHARE, encoded_bytes
+from atoll.tensors.needs import DISK_SHARE
+from atoll.tensors.sizes import encoded_bytes
 from atoll.tensors.tiles import bytes_of
 
 log = logging.getLogger("atoll.syncer")

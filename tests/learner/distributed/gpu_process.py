@@ -20,7 +20,7 @@ import atoll
 import pretend_gpu
 import soft_gpu
 from atoll.learner.distributed import devices
-from atoll.tensors import sizes
+from atoll.tensors import needs
 
 WIDTH = 16
 WAITS = {
@@ -75,7 +75,7 @@ def main() -> None:
         fully_shard(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     if "bf16" not in options:
-        sizes.LITTLE_BYTES = 0  # as with a large model, cuts then go to pinned memory
+        needs.LITTLE_BYTES = 0  # as with a large model, cuts then go to pinned memory
     island = atoll.SiteOptions(checkpoint=Path(record).parent)
     waits: list[str] = []
     try:

@@ -37,8 +37,8 @@ from atoll.learner.distributed.division import Division, Slice
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.shard import ModelShard, Staging
 from atoll.learner.distributed.weights import Weights
+from atoll.tensors.needs import MAX_BUFFERS, num_buffers
 from atoll.tensors.raw_bytes import private_floats
-from atoll.tensors.sizes import MAX_BUFFERS, num_buffers
 
 SLICE_ALIGN_BYTES = 16
 """Slices are aligned in a buffer, so that it can be viewed in any dtype."""

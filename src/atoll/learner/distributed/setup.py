@@ -27,8 +27,8 @@ from atoll.learner.distributed.shard import ModelShard
 from atoll.learner.distributed.weights import Weights
 from atoll.tensors import Layout
 from atoll.tensors.fastest import FASTEST
+from atoll.tensors.needs import DISK_SHARE, Needs, process_needs
 from atoll.tensors.published import Version
-from atoll.tensors.sizes import DISK_SHARE, Needs, process_needs
 
 NO_COPY = (
     "this site keeps no copy of the model, so a restart downloads all of it, and the model can't "

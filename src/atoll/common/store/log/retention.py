@@ -34,7 +34,7 @@ from atoll.common.store.log.entries import entry_name, number_in
 from atoll.common.store.log.reader import LOG
 from atoll.common.store.log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name
 from atoll.deleting import delete_stored
-from atoll.tensors.sizes import DISK_SHARE
+from atoll.tensors.needs import DISK_SHARE
 
 KEEP_LAST = 2
 """How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
