@@ -100,7 +100,7 @@ def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
         _start(stack, log, "atoll", "init", folder, "--steps", RUN_STEPS, *where).wait()
         _start(stack, log, "atoll", "syncer", folder)
         invite = str(RunFolder(folder).invite)
-        cpu_output = _start(stack, log, __name__, invite).stdout
+        cpu_output = _start(stack, log, __name__, invite, pipe_stdout=True).stdout
         assert cpu_output is not None
 
         def read_line() -> str:
@@ -115,16 +115,17 @@ def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
         return trained, read_line()
 
 
-def _start(stack: ExitStack, log: IO[str], *arguments: object) -> subprocess.Popen[str]:
+def _start(
+    stack: ExitStack, log: IO[str], *arguments: object, pipe_stdout: bool = False
+) -> subprocess.Popen[str]:
     """Start `python -m ARGUMENTS`, which is killed when `stack` closes.
 
-    The CPU site's stdout is a pipe. All other output goes to `log`.
+    Its output goes to `log`, except for stdout with `pipe_stdout`.
     """
     # Without WORLD_SIZE, the child doesn't take itself for one of torchrun's processes.
     environment = {key: value for key, value in os.environ.items() if key != "WORLD_SIZE"}
     command = [sys.executable, "-m", *map(str, arguments)]
-    is_cpu_site = __name__ in arguments  # it runs this module
-    out = subprocess.PIPE if is_cpu_site else log
+    out = subprocess.PIPE if pipe_stdout else log
     child = subprocess.Popen(command, stdout=out, stderr=log, text=True, env=environment)
     stack.enter_context(child)
     stack.callback(child.kill)

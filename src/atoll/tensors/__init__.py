@@ -1,5 +1,4 @@
-"""The tensor maths: how a model is split into fragments and tiles, and how tiles are encoded and
-merged.
+"""The tensor arithmetic: splits a model into fragments and tiles, and encodes and merges them.
 
 A *fragment* is the part of the model that is merged in one round (`layout.py`). A *tile* is a chunk
 of a fragment that is sent and stored as one file (`tiles.py`). `merge.py` has the merge rules.

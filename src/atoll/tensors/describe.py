@@ -70,7 +70,7 @@ def describe(model: nn.Module) -> ModelDescription:
 
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:
-    """The model's merged tensors by canonical name, for `gather` and `scatter_`."""
+    """The model's merged tensors by canonical name, for `flat.gather` and `flat.scatter_`."""
     return dict(describe(model).tensors)
 
 

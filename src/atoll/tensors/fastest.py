@@ -122,9 +122,7 @@ class FastestKernels:
         return self._fused or cast(Kernels, kernels)
 
     def _advance(self, numel: int) -> None:
-        """Start the compiler if there is enough work, or import the fused kernels if it has
-        finished.
-        """
+        """Start the compiler if there is enough work. Once it is done, import the kernels."""
         if self._fused is not None or self.trouble:
             return
         if self._child is None:

@@ -33,9 +33,7 @@ class FrozenDigest(NamedTuple):
 
     sha256: str
     precision: str | None = None
-    """Which of bf16 and fp16 hold all values exactly, such as "bf16+fp16"; "fp32" if neither
-    does.
-    """
+    """Which of bf16 and fp16 hold all values exactly, such as "bf16+fp16"; otherwise "fp32"."""
     sample: tuple[float, ...] = ()
     """`SAMPLE_SIZE` of the values, from positions that depend only on the tensor's shape."""
 
@@ -48,9 +46,7 @@ class FrozenDigest(NamedTuple):
 
     @classmethod
     def read(cls, text: str) -> FrozenDigest:
-        """Parse the result of `text`. Never raises: any other string is taken to be a plain
-        hash.
-        """
+        """Parse the result of `text`. Any other string is taken to be a plain hash."""
         try:
             sha256, precision, sample = text.split(":")
             return cls(sha256, precision, _SAMPLE.unpack(base64.b64decode(sample)))

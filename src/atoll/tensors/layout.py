@@ -28,9 +28,7 @@ if TYPE_CHECKING:
 
 MAX_LANES = 8
 TILES_PER_LANE = 32
-"""A model gets another lane (`Layout.num_lanes`) only if each then has this many tiles of
-values.
-"""
+"""The lanes (`Layout.num_lanes`) are only doubled if each then has this many full tiles."""
 
 
 @dataclass(frozen=True)

@@ -159,10 +159,8 @@ class MergedTiles:
         Guests keep their coefficient. Otherwise a guest could turn a tensor's direction with
         changes too small for `trust.py` to notice.
         """
-        # `factors` turns each pseudo-gradient into its weighted unit vector.
-        spans = self._spans[piece]
         target_norm = 0.0
-        factors = []
+        factors = []  # these turn each pseudo-gradient into its weighted unit vector
         for pseudo_gradient in self._pseudo_gradients:
             norm = self._norm(pseudo_gradient, piece)
             if norm > 1e-30 and not pseudo_gradient.is_guest:
@@ -170,17 +168,22 @@ class MergedTiles:
                 target_norm += pseudo_gradient.coefficient * norm
             else:
                 factors.append(0.0)
-        direction_squares = 0.0  # the squared norm of the sum of those unit vectors
-        for index, _, span in spans:
-            terms = self._terms(index, factors)
-            for start, stop in chunk_bounds(span.end - span.at):
-                direction = torch.zeros(stop - start)
-                self._kernels.add_(direction, terms, span.at + start)
-                direction_squares += float(direction @ direction)
+        direction_squares = self._squared_norm_of_sum(piece, factors)
         # Opposite changes have no direction, only rounding errors. They give no change.
         stretch = target_norm / direction_squares**0.5 if direction_squares > 1e-10 else 0.0
         pairs = zip(self._pseudo_gradients, factors, strict=True)
         return [each.coefficient if each.is_guest else factor * stretch for each, factor in pairs]
+
+    def _squared_norm_of_sum(self, piece: Piece, factors: Sequence[float]) -> float:
+        """The squared norm of one tensor's part of sum(factor * pseudo-gradient)."""
+        squares = 0.0
+        for index, _, span in self._spans[piece]:
+            terms = self._terms(index, factors)
+            for start, stop in chunk_bounds(span.end - span.at):
+                chunk = torch.zeros(stop - start)
+                self._kernels.add_(chunk, terms, span.at + start)
+                squares += float(chunk @ chunk)
+        return squares
 
     def _lifted(self, matrices: Sequence[Piece], map_strips: Map) -> list[TileFile]:
         """The `lifted` rule: compute the mean for each tile, then lift each matrix in it."""

@@ -65,9 +65,7 @@ class Update(Version):
 
     tiles: Sequence[TileUpdate]
     checksum: int | None = None
-    """The expected checksum of the values; None unless the store has a full copy of this
-    version.
-    """
+    """The values' expected checksum; None unless the store has a full copy of this version."""
 
     def then(self, later: Update) -> Update:
         """Combine this update with a later one."""
@@ -83,9 +81,7 @@ class Published(Version):
 
     @classmethod
     def after(cls, update: Update, tiles: Sequence[Tile], base: Published | None) -> Published:
-        """Apply an update to `base`, the version for which it was downloaded, and return the
-        result.
-        """
+        """Return the result of applying an update to `base`, for which it was downloaded."""
         numel = sum(span.numel for tile in tiles for span in tile.spans)
         flat = torch.empty(numel, dtype=torch.float32, device="cpu")
         checksum_sum = 0

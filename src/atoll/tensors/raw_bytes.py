@@ -35,8 +35,8 @@ WIPE_ON_FORK = 18
 _unused = deque[mmap.mmap](maxlen=KEPT_MAPPINGS)
 
 
-def fresh_bytes(num_bytes: int, is_common: bool = True) -> Tensor:
-    """Allocate an uninitialised uint8 tensor for a tile's file. With `is_common`, the memory is
+def fresh_bytes(num_bytes: int, recycle: bool = True) -> Tensor:
+    """Allocate an uninitialised uint8 tensor for a tile's file. With `recycle`, the memory is
     kept for reuse once the tensor is freed.
 
     Files are allocated by one thread and freed by another. With malloc, each thread's arena would
@@ -49,7 +49,7 @@ def fresh_bytes(num_bytes: int, is_common: bool = True) -> Tensor:
     size = round_up(num_bytes, GRAIN_BYTES)
     memory = _unused_or_new(size)
     array = np.frombuffer(memory, np.uint8, num_bytes)
-    if is_common and size <= LARGEST_KEPT_BYTES:
+    if recycle and size <= LARGEST_KEPT_BYTES:
         weakref.finalize(array, _unused.append, memory)
     return torch.from_numpy(array)
 

@@ -50,9 +50,7 @@ def is_sharded(tensor: Tensor) -> bool:
 
 @contextmanager
 def gathered(tensor: Tensor) -> Iterator[Tensor]:
-    """Provide the whole tensor, gathering it if it is a DTensor or sharded by DeepSpeed's
-    ZeRO-3.
-    """
+    """Provide the whole tensor, gathering it if it is a DTensor or sharded by ZeRO-3."""
     if hasattr(tensor, "ds_shape"):
         with sys.modules["deepspeed"].zero.GatheredParameters(tensor):
             yield tensor

@@ -33,7 +33,7 @@ class TileFile:
     @classmethod
     def empty(cls, codec: Codec, size: int) -> TileFile:
         """Allocate a file with a header, whose values still have to be written."""
-        raw = fresh_bytes(file_bytes(codec, size), is_common=codec in CODE_BYTES)
+        raw = fresh_bytes(file_bytes(codec, size), recycle=codec in CODE_BYTES)
         byte_view(raw)[:HEADER_BYTES] = MAGIC + codec.encode()
         return cls(codec, size, raw)
 
@@ -53,9 +53,7 @@ class TileFile:
 
     @classmethod
     def read(cls, body: Payload, tile: Tile) -> TileFile:
-        """Wrap a file's bytes. Raises ValueError if the header or the size doesn't fit this
-        tile.
-        """
+        """Wrap a file's bytes. Raises ValueError if the header or the size is wrong."""
         raw = as_uint8(body)
         codec = codec_in(bytes(byte_view(raw)[:HEADER_BYTES]))
         expected = file_bytes(codec, tile.size)

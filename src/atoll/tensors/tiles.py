@@ -34,9 +34,7 @@ again, and large enough that asking the syncer about each tile costs little. Wit
 size, that overhead was 50% higher.
 """
 ALIGN = 256
-"""Tensors in a tile are padded to a multiple of this, which is a multiple of every codec's
-block.
-"""
+"""Tensors in a tile are padded to a multiple of this. Every codec's block size divides it."""
 SAMPLES = 32
 """To estimate inner products cheaply, a tile is divided into this many parts, and one is used."""
 MAGIC, HEADER_BYTES = b"TILE", 8

@@ -18,13 +18,7 @@ from math import fsum, sqrt
 
 from atoll.tensors.settings import OuterSettings
 from atoll.tensors.trust_guests import judge_guests
-from atoll.tensors.trust_records import (
-    ABSURD_STRENGTH,
-    Claim,
-    Sums,
-    Verdict,
-    WorkHistory,
-)
+from atoll.tensors.trust_records import ABSURD_STRENGTH, Claim, Sums, Verdict, WorkHistory
 from atoll.tensors.trust_rules import TrustedRules, agreements_among
 
 

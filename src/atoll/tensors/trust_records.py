@@ -40,9 +40,7 @@ class Claim:
     """How many rounds' worth of steps it contains."""
     is_guest: bool = False
     has_share: bool = False
-    """Whether the sites' data is non-IID, so that work is weighted by each site's share of the
-    data.
-    """
+    """Whether the data is non-IID, so that work is weighted by each site's share of the data."""
     coding: Coding = USUAL
     """Whether it was sent in the run's usual codec, or in a coarser one."""
 

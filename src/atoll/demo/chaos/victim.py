@@ -5,7 +5,7 @@
 ORDERS is the folder in which the injector creates a file to order a fault (see `orders.py`), and
 NAME is this process's name. This module patches the clock, the disk and what a learner uploads. The
 commands themselves know nothing about fault injection, so a *lie* (a falsified pseudo-gradient)
-goes through encoding and the syncer's checks like an honest_tiles one.
+goes through encoding and the syncer's checks like an honest one.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ LIES: dict[str, Callable[[Tensor], Tensor]] = {
     "noise": _noise,
     "boast": torch.zeros_like,
 }
-"""For each kind of lie, a function from the honest_tiles pseudo-gradient to the one that is sent."""
+"""For each kind of lie, a function from the honest pseudo-gradient to the one that is sent."""
 
 
 def lie_on_orders(orders: Path, name: str) -> None:

@@ -16,9 +16,7 @@ from atoll.core.placeholders import division_of
 
 
 def placeholder_advice(job: Job, assignment: Assignment, num_sites: int) -> str:
-    """Suggest placeholders, such as `{batch:8}`, for the user's command. Returns "" if none would
-    help.
-    """
+    """Suggest placeholders, such as `{batch:8}`, for the user's command; "" if none would help."""
     if site.COMMAND not in os.environ:
         return ""
     words = json.loads(os.environ[site.COMMAND])

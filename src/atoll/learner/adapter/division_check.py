@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from torch import Size
 
@@ -29,6 +30,15 @@ WRONG_PLACEHOLDER = (
 log = logging.getLogger("atoll.learner")
 
 
+class _BatchSize(NamedTuple):
+    """Two measures of a step's largest batch. Neither is enough alone: the first dimension may be
+    the time, and the number of values may vary with padding.
+    """
+
+    first_dim: int
+    numel: int
+
+
 class DivisionCheck:
     """Compares the shapes of the model's inputs with the expected division. Call `stepped` after
     each step.
@@ -36,8 +46,8 @@ class DivisionCheck:
 
     def __init__(self, job: Job, placeholders: Placeholders) -> None:
         self._job, self._placeholders = job, placeholders
-        self._first_size: tuple[int, int] | None = None
-        """The first step's largest batch size, and the most values in one of its inputs."""
+        self._whole: _BatchSize | None = None
+        """The size of a whole batch, as measured in the first step."""
         self._num_unsliced = 0
         """How many steps in a row had whole batches, although they should have had slices."""
 
@@ -48,23 +58,19 @@ class DivisionCheck:
         """
         if not shapes:
             return
-        # The first dimension may be the time, and the size may vary with padding, so use both.
         # Compare batches and not steps, because a loop may raise its accumulation as it warms up.
         batch_sizes = [shape[0] for shape in shapes]
-        size = max(shape.numel() for shape in shapes)
-        if self._first_size is None:
-            self._first_size = max(batch_sizes), size
+        size = _BatchSize(max(batch_sizes), max(shape.numel() for shape in shapes))
+        if self._whole is None:
+            self._whole = size
             self._check_placeholder(batch_sizes)
-        first_batch_size, first_size = self._first_size
-        is_whole = max(batch_sizes) >= first_batch_size and size >= first_size
+        is_whole = size.first_dim >= self._whole.first_dim and size.numel >= self._whole.numel
         self._num_unsliced = self._num_unsliced + 1 if is_sliced and is_whole else 0
         if self._num_unsliced == UNSLICED_STEPS + num_prefetched:
             log.warning(NOT_SLICED)
 
     def _check_placeholder(self, batch_sizes: list[int]) -> None:
-        """Warn if the value of `{batch:N}` matches no batch size or accumulation of this
-        training.
-        """
+        """Warn if the value of `{batch:N}` matches no batch size or accumulation of the job."""
         job = self._job
         # The option may mean the batch size, the accumulation or their product, as stated or as
         # observed, and for one process or for all.

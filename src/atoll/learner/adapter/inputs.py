@@ -128,9 +128,7 @@ def _checksum(tensor: Tensor) -> Tensor:
 
 
 def tensors_in(batch: object) -> Iterator[Tensor]:
-    """Yield the tensors in a batch, including any nested in lists, tuples, dicts and
-    dataclasses.
-    """
+    """Yield the tensors in a batch, also from nested lists, tuples, dicts and dataclasses."""
     if isinstance(batch, Tensor):
         yield batch
     elif isinstance(batch, Mapping):

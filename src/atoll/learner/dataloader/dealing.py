@@ -33,7 +33,7 @@ from atoll.core.messages import RunProgress
 from atoll.core.workload.dealing import LoaderState
 from atoll.core.workload.epoch_ends import Epochs
 from atoll.core.workload.slicer import Slicer
-from atoll.learner.data import reserve_for
+from atoll.learner.data import SharedSamples, reserve_for
 from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.epochs import SeededEpochs
 from atoll.learner.dataloader.loaders import inner_loader, length_of
@@ -66,9 +66,7 @@ class Dealer:
         self._states = WeakKeyDictionary[DataLoader[Any], LoaderState]()
         """The state of each loader whose batches the dealer provides."""
         self._main_loader: DataLoader[Any] | None = None
-        """The loader that the job describes. Other loaders are only shuffled with this site's
-        seed.
-        """
+        """The loader that the job describes. Others are only shuffled with this site's seed."""
         self._models: Sequence[nn.Module] = ()
         """The models of an unedited loop, from `follow`; otherwise empty."""
         self._training_flags: list[bool] = []
@@ -189,14 +187,7 @@ class Dealer:
         batch_samples = replace(job.data, num_batches=length).samples_in_batch(job.replicas)
         self._num_adopted[length] += 1
         reading = self._assignment.reading if loader is self._main_loader else "own"
-        leases = None
-        # Leases are positions in the job's dataset, so they don't fit one of another size.
-        if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
-            self._limit_prefetching(loader)
-            reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
-            leases = learner.shared_samples(job.data.num_rows, reserve)
-            if not leases.is_leased:
-                leases = None
+        leases = self._request_leases(loader, batch_samples) if reading == "leased" else None
         sampler = original_sampler(loader)
         seed_index = self._seed_index or 0
         # In its own order, site number k (its seat) begins k/num_sites of the way into each epoch.
@@ -214,6 +205,19 @@ class Dealer:
             leases=leases,
             is_sliced=reading == "sliced",
         )
+
+    def _request_leases(
+        self, loader: DataLoader[Any], batch_samples: float
+    ) -> SharedSamples | None:
+        """The source of a loader's leases; None if it can't have any."""
+        num_samples = self._job.data.num_rows
+        # Leases are positions in the job's dataset, so they don't fit one of another size.
+        if length_of(loader.dataset) != num_samples:
+            return None
+        self._limit_prefetching(loader)
+        reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
+        leases = self._learner.shared_samples(num_samples, reserve)
+        return leases if leases.is_leased else None
 
     def _limit_prefetching(self, loader: DataLoader[Any]) -> None:
         """Lower the loader's `prefetch_factor`. A prefetched batch is already leased to this site,

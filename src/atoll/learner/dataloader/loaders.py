@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from datetime import date, timedelta
 from decimal import Decimal
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -30,6 +30,18 @@ from atoll.learner.library import Library
 NUM_HASHED_SAMPLES = 16
 TORCH, ACCELERATE = Library("torch", "2.13.0"), Library("accelerate", "1.16.0")
 log = logging.getLogger("atoll.learner")
+
+
+class DatasetFingerprint(NamedTuple):
+    """What the syncer compares to tell datasets apart."""
+
+    num_samples: int
+    digest: str
+    """A hash of the size and of a few samples. Empty if the samples can't be read: a hash of the
+    size alone would make two datasets of the same size look identical.
+    """
+    is_stable: bool
+    """Whether reading the samples again gives the same digest."""
 
 
 def data_of(loader: DataLoader[Any]) -> Data:
@@ -77,9 +89,8 @@ def inner_loader(loader: DataLoader[Any]) -> Any:
 
 
 @torch.no_grad()  # otherwise the hook would take this loader for the training loader
-def _fingerprint_in_worker(loader: DataLoader[Any]) -> tuple[int, str, bool]:
-    """Compute the `fingerprint` of a loader's dataset, in a worker process if the loader uses
-    workers.
+def _fingerprint_in_worker(loader: DataLoader[Any]) -> DatasetFingerprint:
+    """Compute the fingerprint of a loader's dataset, in a worker process if it uses workers.
 
     Some datasets open their file on the first read. If that happened in the main process, all
     workers that are forked later would share one file position.
@@ -93,8 +104,8 @@ def _fingerprint_in_worker(loader: DataLoader[Any]) -> tuple[int, str, bool]:
         multiprocessing_context=loader.multiprocessing_context,
         generator=torch.Generator(),  # don't consume the script's random numbers
     )
-    ((num_samples, digest, is_stable),) = worker
-    return num_samples, digest, is_stable
+    (found,) = worker
+    return DatasetFingerprint(*found)
 
 
 class _OnlyFingerprint(IterableDataset[Any]):
@@ -105,21 +116,16 @@ class _OnlyFingerprint(IterableDataset[Any]):
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
 
-    def __iter__(self) -> Iterator[tuple[int, str, bool]]:
+    def __iter__(self) -> Iterator[DatasetFingerprint]:
         yield fingerprint(self._dataset)
 
 
-def fingerprint(dataset: Any) -> tuple[int, str, bool]:
-    """The number of samples, a digest of a few of them, and whether a second read gives the same
-    digest.
-
-    If the samples can't be read, the digest is empty. A digest of the size alone would make two
-    datasets of the same size look identical.
-    """
+def fingerprint(dataset: Any) -> DatasetFingerprint:
+    """Compute a dataset's fingerprint in this process."""
     num_samples = length_of(dataset)
     digest = _digest_of(dataset, num_samples) if num_samples else ""
     is_stable = not digest or digest == _digest_of(dataset, num_samples)
-    return num_samples, digest, is_stable
+    return DatasetFingerprint(num_samples, digest, is_stable)
 
 
 def _digest_of(dataset: Any, num_samples: int) -> str:

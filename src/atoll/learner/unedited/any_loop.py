@@ -95,9 +95,7 @@ class _GuessedSite(Site):
 
 
 class AnyLoop:
-    """Watches the steps of all optimizers in this process, and joins the run when training
-    begins.
-    """
+    """Watches the steps of this process's optimizers, and joins the run when training begins."""
 
     def __init__(self) -> None:
         self._learner: LearnerRuntime | None = None

@@ -34,8 +34,8 @@ from atoll.learner.unedited.guess.command import data_source
 
 _has_trainer = False
 """Whether a known trainer has started in this process."""
-_watcher: Any = None
-"""The process's `AnyLoop`, once `_get_watcher` has created it."""
+_any_loop: Any = None
+"""The process's `AnyLoop`, once `_get_any_loop` has created it."""
 
 
 def watch_optimizers(torch: ModuleType) -> None:
@@ -46,15 +46,15 @@ def watch_optimizers(torch: ModuleType) -> None:
 
     def before_step(optimizer: Any, *_: object) -> None:
         if not _has_trainer:
-            _get_watcher().before_step(optimizer)
+            _get_any_loop().before_step(optimizer)
 
     def may_be_any_loop() -> bool:
         """Whether this may still be a script's own loop, which doesn't call Atoll."""
         if _has_trainer:
             return False
-        if _watcher is None:  # no optimizer has stepped yet
+        if _any_loop is None:  # no optimizer has stepped yet
             return not _has_learner()
-        return bool(_watcher.is_responsible)
+        return bool(_any_loop.is_responsible)
 
     # Every training imports torch, so this is also the place for the general setup.
     os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])  # a digest of the data's arguments
@@ -78,7 +78,7 @@ def _watch_backward(autograd: ModuleType) -> None:
         return ManualUpdates()
 
     def backward(original: Callable[..., None], tensors: Any, *args: Any, **options: Any) -> None:
-        is_training_known = _has_trainer or _watcher is not None or _has_learner()
+        is_training_known = _has_trainer or _any_loop is not None or _has_learner()
         if not is_training_known:
             detector().before_backward(tensors)
         original(tensors, *args, **options)
@@ -90,8 +90,8 @@ def _watch_process_group(distributed: Any) -> None:
     """Leave the run before the script destroys its process group, as most scripts do at the end."""
 
     def destroy_process_group(original: Callable[[Any], None], group: Any = None) -> None:
-        if _watcher is not None and group in (None, distributed.group.WORLD):
-            _watcher.before_group_is_destroyed()
+        if _any_loop is not None and group in (None, distributed.group.WORLD):
+            _any_loop.before_group_is_destroyed()
         original(group)
 
     wrap(distributed, "destroy_process_group", destroy_process_group)
@@ -121,23 +121,23 @@ def watch_engines(module: ModuleType) -> None:
 
     def before_forward(engine: Any) -> None:
         if not _has_trainer and engine.optimizer is not None:
-            _get_watcher().before_forward(engine)
+            _get_any_loop().before_forward(engine)
 
     _call_before(module.DeepSpeedEngine, "forward", before_forward)
 
 
-def _get_watcher() -> Any:
+def _get_any_loop() -> Any:
     """Return the process's `AnyLoop`, and create it on first use. That exits if an earlier process
     of the same command has already trained to the run's end.
     """
-    global _watcher
-    if _watcher is None:
+    global _any_loop
+    if _any_loop is None:
         from atoll.learner.unedited.any_loop import AnyLoop
 
         if not _has_learner():
             site.refuse_second_training()
-        _watcher = AnyLoop()
-    return _watcher
+        _any_loop = AnyLoop()
+    return _any_loop
 
 
 def separate_arguments(module: ModuleType) -> None:
@@ -166,7 +166,8 @@ def join_transformers(module: ModuleType) -> None:
 
         continue_curves(trainer, os.environ[site.CURVE])
         own_files.note_if_moved(str(trainer.args.output_dir))
-        if _note_trainer_start(trainer.callback_handler.callbacks, AtollCallback):
+        _note_trainer()
+        if _needs_integration(AtollCallback, trainer.callback_handler.callbacks):
             trainer.add_callback(AtollCallback())
 
     _call_before(module.Trainer, "train", add_callback)
@@ -181,7 +182,8 @@ def join_lightning(module: ModuleType) -> None:
 
         continue_curves(trainer, os.environ[site.CURVE])
         move_checkpoints(trainer)  # before it looks for one to resume from
-        if _note_trainer_start(trainer.callbacks, AtollCallback):
+        _note_trainer()
+        if _needs_integration(AtollCallback, trainer.callbacks):
             trainer.callbacks.insert(0, AtollCallback())
 
     _call_before(module.Trainer, "fit", add_callback)
@@ -198,27 +200,29 @@ def join_torchtitan(module: ModuleType) -> None:
     def prepare(_: Any) -> None:
         from atoll.integrations.torchtitan import continue_curve
 
-        global _has_trainer
-        _has_trainer = True  # it may step its optimizer to create the state for a checkpoint
+        _note_trainer()  # it may step its optimizer to create the state for a checkpoint
         metrics = sys.modules[module.MetricsProcessor.__module__]
         continue_curve(metrics.TensorBoardLogger, os.environ[site.CURVE])
 
     def connect(trainer: Any) -> None:
         from atoll.integrations.torchtitan import TitanLearner
 
-        if _note_trainer_start([], TitanLearner):
+        _note_trainer()
+        if not _has_learner():
             TitanLearner(trainer).connect()
 
     _call_before(module.Trainer, "__init__", prepare)
     _call_before(module.Trainer, "train", connect)
 
 
-def _note_trainer_start(callbacks: list[object], integration: type) -> bool:
-    """Record that a known trainer is starting. Returns whether Atoll has to add its `integration`,
-    which it doesn't if the script has added that or has joined by itself.
-    """
+def _note_trainer() -> None:
+    """Record that a known trainer is in use, which ends the watch for a script's own loop."""
     global _has_trainer
     _has_trainer = True
+
+
+def _needs_integration(integration: type, callbacks: list[object]) -> bool:
+    """False if the script has joined by itself, or already has `integration` as a callback."""
     return not _has_learner() and not any(
         isinstance(callback, integration) for callback in callbacks
     )

@@ -210,9 +210,7 @@ class LastLines:
 
 
 def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception, then the exception that was being handled when it was raised, and so
-    on.
-    """
+    """Yield an exception, then the one that was being handled when it was raised, and so on."""
     while error is not None:
         yield error
         error = error.__context__

@@ -49,9 +49,7 @@ _adapters: dict[str, list[Any]] = {}
 
 
 class AfterImport:
-    """An import finder that delegates to the other finders, and calls our hooks after the
-    import.
-    """
+    """An import finder that delegates to the other finders, and then calls our hooks."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if not (name in HOOKS or name in SEEDED or name in _adapters):

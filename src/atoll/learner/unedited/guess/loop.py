@@ -47,9 +47,7 @@ class GuessedLoop:
     script: ScriptLoop | None
     """None if no loop was found in the script's source."""
     as_settings: str
-    """The guesses for the user to read, written as the `[job]` settings that would override
-    them.
-    """
+    """The guesses for display, written as the `[job]` settings that would override them."""
 
 
 def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> GuessedLoop:
