@@ -29,7 +29,7 @@ from atoll.common.observe.tape.verify import verify
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite, text_of
 from atoll.common.syncer_client import fetch_status
-from atoll.demo.chaos.orders import DISK_FULL, obeying, pid_of
+from atoll.demo.chaos.orders import DISK_FULL, pid_of, victim_command
 from atoll.demo.file import parse_demo
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder
@@ -125,7 +125,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     (port,) = json.loads(link.stdout.readline())
 
     def adapt(part: Part) -> Part:
-        victim = obeying(orders, part.name)
+        victim = victim_command(orders, part.name)
         command = part.table.command.replace(shlex.join(part.atoll), shlex.join(victim))
         table = replace(part.table, command=command)
         part = msgspec.structs.replace(part, table=table, healthy_s=0.0)
