@@ -72,7 +72,7 @@ IN_PART = (
     r"node-[^/]+\.(new|boot)",
     "node-[^/]+/" + _with_drafts(r"run\.invite|tunnel\.key|tunnel\.hosts"),
 )
-"""The files with which `atoll up` runs a part: the syncer or a site (`launcher/node/part.py`)."""
+"""The files with which `atoll up` runs the syncer or a site (`launcher/node/start_files.py`)."""
 TIED_TO_RUN_ID = (
     _with_drafts(r"run\.toml|report\.json"),
     "keys/" + _with_drafts(r"secret|tunnel|server\.pem|server\.key"),

@@ -18,6 +18,7 @@ from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.slurm import Slurm
 from atoll.launcher.node.part import Part
+from atoll.launcher.node.start_files import files_to_start
 from atoll.launcher.scripts import function_call, one_line, program
 from syncer.client import until
 
@@ -53,7 +54,7 @@ def bash(code: str) -> subprocess.CompletedProcess[str]:
 def start(**table) -> subprocess.CompletedProcess[str]:
     """Run a part whose supervisor prints $A."""
     part = Part("reef", SiteTable("a", **table), atoll=("sh", "-c", 'printf %s "$A" >&2'))
-    for name, body in part.to_files(None).items():
+    for name, body in files_to_start(part, None).items():
         Path(name).write_bytes(body)
     return bash("bash start.sh")
 

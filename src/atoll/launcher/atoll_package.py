@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 import atoll
 from atoll.launcher import scripts
-from atoll.launcher.node.part import AtollCopy, python_command_of
+from atoll.launcher.node.part import AtollCopy
+from atoll.launcher.node.start_files import python_command_of
 from atoll.launcher.working_folder import pack_private
 
 

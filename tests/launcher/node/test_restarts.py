@@ -11,7 +11,9 @@ import pytest
 from atoll.common.store import bucket
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.node import part as parts
+from atoll.launcher.node import start_files
 from atoll.launcher.node.restarts import FailedStart, Restarts
+from atoll.launcher.node.start_files import files_to_start
 from cli.served import command
 
 TRAINED = FailedStart(worked_s=600, has_progressed=True)
@@ -80,11 +82,11 @@ def test_script_only_replaces_a_supervisor_that_has_died(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(parts, "MAX_DEATHS", 2)
-    monkeypatch.setattr(parts, "REPLACE_S", 0)
+    monkeypatch.setattr(start_files, "MAX_DEATHS", 2)
+    monkeypatch.setattr(start_files, "REPLACE_S", 0)
     monkeypatch.setenv(parts.CAN_MOVE, can_move)
     part = parts.Part("reef", SiteTable(), atoll=("sh", "-c", f"echo started; {supervisor}"))
-    for name, content in part.to_files(None).items():
+    for name, content in files_to_start(part, None).items():
         (tmp_path / name).write_bytes(content)
     done = subprocess.run(
         ["bash", tmp_path / parts.SCRIPT], capture_output=True, text=True, timeout=60, check=False

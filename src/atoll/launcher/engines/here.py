@@ -41,6 +41,7 @@ from atoll.launcher.engines.answers import Leftover
 from atoll.launcher.engines.calls import EngineError, call, last_line
 from atoll.launcher.engines.gpus import Gpus, share_gpus
 from atoll.launcher.node.part import PART, SCRIPT, STOP_S, Part, PartState
+from atoll.launcher.node.start_files import files_to_start
 from atoll.launcher.node.state import STATE
 from atoll.threads import log_crash, new_thread
 
@@ -77,7 +78,7 @@ class Here(Engine):
         part_folder = self._parts_folder / part.name
         part_folder.mkdir(0o700, parents=True, exist_ok=True)
         self.folder.claims.mkdir(exist_ok=True)  # where sites record which output folders they use
-        for name, body in part.to_files(work=None).items():
+        for name, body in files_to_start(part, work=None).items():
             replace_private(part_folder / name, body)
         self._run_script(part, "check")
 

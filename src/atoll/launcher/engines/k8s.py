@@ -40,6 +40,7 @@ from atoll.launcher.engines.k8s_manifests import (
 )
 from atoll.launcher.engines.k8s_states import is_deleted, rank_of, state_of
 from atoll.launcher.node.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel
+from atoll.launcher.node.start_files import files_to_start, script_of
 from atoll.launcher.node.state import STATE, NodeState, node_state_in
 from atoll.launcher.node.tunnel import Forward
 
@@ -85,7 +86,7 @@ class Kubernetes(Engine):
         self._call("apply", "--server-side", "--force-conflicts", *words, "-f", "-", items=items)
 
     def render(self, part: Part) -> str:
-        script = {SCRIPT: part.to_files(work=None)[SCRIPT].decode()}
+        script = {SCRIPT: script_of(part)}
         items = [
             *self._manifests.service_and_volume(part),
             self._manifests.of_kind("Secret", part, stringData=script),
@@ -129,7 +130,7 @@ class Kubernetes(Engine):
     def prepare(self, part: Part, work: bytes | None) -> None:
         items = [
             *self._manifests.service_and_volume(part),
-            self._manifests.secret(part, suffix="", files=part.to_files(work=None)),
+            self._manifests.secret(part, suffix="", files=files_to_start(part, work=None)),
         ]
         if work is not None:  # a Secret holds at most 1 MiB, so each chunk gets its own
             if len(work) > NUM_CHUNKS * CHUNK_BYTES:

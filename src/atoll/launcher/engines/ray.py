@@ -26,7 +26,8 @@ from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine, ray_actors
 from atoll.launcher.engines.answers import Leftover, leftovers_in
 from atoll.launcher.engines.calls import CALL_S, EngineError, last_line
-from atoll.launcher.node.part import PART, STOP_S, Part, PartState, script_of
+from atoll.launcher.node.part import PART, STOP_S, Part, PartState
+from atoll.launcher.node.start_files import files_to_start, script_of
 from atoll.launcher.node.state import node_state_in
 from atoll.launcher.node.tunnel import CONNECT_S
 from atoll.launcher.scripts import function_call
@@ -172,7 +173,7 @@ class Ray(Engine):
                     max_concurrency=4,  # so that it still answers while `stop` waits
                 )
                 actor.remote(self.run, part.name, STOP_S)
-        self._call_actor(part.name, "prepare", part.to_files(work))
+        self._call_actor(part.name, "prepare", files_to_start(part, work))
 
     def start(self, part: Part) -> None:
         self._call_actor(part.name, "start", self._bundles(part), part.stamp)

@@ -28,6 +28,7 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines.answers import Leftover, leftovers_in
 from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.launcher.node.part import Part
+from atoll.launcher.node.start_files import files_to_start
 from atoll.launcher.node.tunnel import SSH
 from atoll.launcher.scripts import function_call, one_line
 from atoll.launcher.working_folder import pack_private
@@ -150,7 +151,7 @@ class Shell:
             self._chosen_folders.mkdir(parents=True, exist_ok=True)
             write_whole(self._chosen_folders / f"{part.name}.folder", chosen)
             candidates = self._candidate_folders(chosen, part.name)
-        files = part.to_files(work)
+        files = files_to_start(part, work)
         digest = ""
         if part.brought:  # the part comes with a copy of Atoll, so the machine needs none
             archive, digest = own_package()

@@ -25,8 +25,9 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines import Engine, label_of
 from atoll.launcher.engines.answers import Leftover
 from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line, printable
-from atoll.launcher.node.part import Part, PartState, script_of
+from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.restarts import KEEPS_FAILING
+from atoll.launcher.node.start_files import files_to_start, script_of
 
 OWN_ENGINES = {"slurm": "slurm", "ssh": "ssh", "k8s": "k8s", "kubernetes": "k8s"}
 """Maps SkyPilot's shared clusters to the engine to use instead. With SkyPilot, other users of those
@@ -111,7 +112,7 @@ class Sky(Engine):
         with TemporaryDirectory(prefix="atoll-") as temporary:
             files, task = Path(temporary, "files"), Path(temporary, "task.yaml")
             files.mkdir()
-            for name, body in part.to_files(self._work.get(part.name)).items():
+            for name, body in files_to_start(part, self._work.get(part.name)).items():
                 replace_private(files / name, body)
             task.write_text(json.dumps(self.task(part, str(files))))
             self._sky(*words, "--yes", str(task), limit_s=None)

@@ -20,7 +20,8 @@ from atoll.launcher.config.sites import HERE
 from atoll.launcher.engines.answers import folders_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.shell_engine import ShellEngine
-from atoll.launcher.node.part import Part, PartState, script_of
+from atoll.launcher.node.part import Part, PartState
+from atoll.launcher.node.start_files import script_of
 from atoll.launcher.scripts import function_call, program
 
 NOTICE_S = 90

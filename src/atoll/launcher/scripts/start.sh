@@ -13,7 +13,7 @@
 #
 # Needs: deleting.sh
 
-# `script_of` in node/part.py sets these variables at the top of the script.
+# `script_of` in node/start_files.py sets these variables at the top of the script.
 declare atoll_name             # the part's name
 declare atoll_num_nodes        # how many nodes the part has
 declare -a atoll_environment   # NAME=VALUE for each variable to export
