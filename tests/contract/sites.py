@@ -42,7 +42,8 @@ from atoll.core.workload.epoch_ends import Epochs
 from atoll.core.workload.order import EpochOrder
 from atoll.core.workload.slicer import Slicer
 from atoll.launcher.config.sites import SiteTable
-from atoll.launcher.node.endings import Attempt, ExitReason, after_attempt, after_failure
+from atoll.launcher.node.attempt import Attempt
+from atoll.launcher.node.endings import ExitReason, after_attempt, after_failure
 from atoll.launcher.node.part import Part, PartPhase, PartState
 from atoll.launcher.node.restarts import Restarts
 from atoll.launcher.node.state import NodeState

@@ -41,7 +41,8 @@ import psutil
 from atoll.common.protocol import site
 from atoll.core.settings import LEAVE_S
 from atoll.launcher.node.activity import OutputWatch, family_of
-from atoll.launcher.node.endings import STOPPED, Attempt, ExitReason, after_failure
+from atoll.launcher.node.attempt import Attempt
+from atoll.launcher.node.endings import STOPPED, ExitReason, after_failure
 from atoll.launcher.node.restarts import FailedStart, Restarts
 from atoll.launcher.node.state import BestCheckpoint, StateFile
 

@@ -25,7 +25,8 @@ from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.launcher.config.run_file import parse
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
-from atoll.launcher.node.endings import RUN_IS_OVER, STOPPED, Attempt, ExitReason
+from atoll.launcher.node.attempt import Attempt
+from atoll.launcher.node.endings import RUN_IS_OVER, STOPPED, ExitReason
 from atoll.launcher.node.part import Part, syncers_folder
 from atoll.launcher.node.restarts import FailedStart, Restarts
 from atoll.launcher.node.state import StateFile
