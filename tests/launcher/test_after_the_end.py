@@ -19,7 +19,7 @@ from atoll.launcher import graceful_end
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.found_run import FoundRun
-from atoll.launcher.node import endings, keeper, supervisor
+from atoll.launcher.node import endings, keeper, program, running_command, supervisor
 from atoll.launcher.node.activity import OutputWatch
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.restarts import Restarts
@@ -86,11 +86,11 @@ def test_only_writing_and_sending_count_as_activity(code: str, is_output: bool) 
 def test_supervisor_reports_a_command_that_has_gone_quiet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(supervisor, "ACTIVITY_S", 0.0)
-    monkeypatch.setattr(supervisor, "IDLE_S", 0.01)
+    monkeypatch.setattr(running_command, "ACTIVITY_S", 0.0)
+    monkeypatch.setattr(running_command, "IDLE_S", 0.01)
     waits = f"""while '"is_writing":false' not in open("{tmp_path}/state.json").read(): pass"""
     job = SimpleNamespace(
-        command=lambda: supervisor.CommandLine(
+        command=lambda: program.CommandLine(
             [sys.executable, "-I", "-c", waits], {}, 0.0, start_s=60
         ),
         ended=lambda attempt: endings.ExitReason(attempt.exit_code, ""),

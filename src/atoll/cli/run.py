@@ -29,10 +29,11 @@ from atoll.common.store.places import address_of, is_bucket
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.placeholders import divided, placeholders_in
 from atoll.core.settings import LEAVE_S, SettingsError
+from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import Restarts
 from atoll.launcher.node.site_program import SiteProgram
 from atoll.launcher.node.state import StateFile
-from atoll.launcher.node.supervisor import CommandLine, Supervisor
+from atoll.launcher.node.supervisor import Supervisor
 
 WAIT_S = 300.0
 """How long to wait for a run to start in a bucket."""

@@ -47,7 +47,7 @@ CHECKPOINT = "ATOLL_CHECKPOINT"
 # ------------------------------------------------------------ variables that `atoll run` sets
 
 EVENTS = "ATOLL_EVENTS"
-"""The path of the events file. Set by `launcher/node/supervisor.py`, and read in this module."""
+"""The path of the events file. Set by `launcher/node/running_command.py`, and read here."""
 LEAVE_S = "ATOLL_LEAVE_S"
 """How many seconds a process gets to leave the run. Set and read along with `EVENTS`."""
 SEED = "ATOLL_SEED"

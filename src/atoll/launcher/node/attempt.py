@@ -106,7 +106,7 @@ class Attempt:
         return isinstance(outcome, SentHome) or (isinstance(outcome, Crashed) and outcome.is_hung)
 
     @property
-    def needed_s(self) -> float:
+    def requested_leave_s(self) -> float:
         """The most time that any process has asked for to leave the run after a stop signal."""
         requests_s = (float(event.text) for event in self.events if event.kind == "needs")
         return max(requests_s, default=0)

@@ -42,10 +42,11 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.endings import ExitReason
 from atoll.launcher.node.part import CAN_MOVE, COPY_NOTES, PART, Part
+from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import Restarts
 from atoll.launcher.node.site_program import SiteProgram
 from atoll.launcher.node.state import LastHeard, StateFile
-from atoll.launcher.node.supervisor import CommandLine, Supervisor
+from atoll.launcher.node.supervisor import Supervisor
 from atoll.launcher.node.tunnel import CONNECT_S, Forward, commands_to_relay, tunnel_commands
 from atoll.launcher.node.watchdog import Watchdog, is_alone, why_not_start
 from atoll.threads import exit_on_crash, new_thread

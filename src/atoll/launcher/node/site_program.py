@@ -32,8 +32,8 @@ from atoll.core.states import FINISHING
 from atoll.deleting import delete_file
 from atoll.launcher.node.attempt import Attempt
 from atoll.launcher.node.endings import LEFT_EARLY, RUN_IS_OVER, ExitReason, after_attempt
+from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import FailedStart
-from atoll.launcher.node.supervisor import CommandLine
 from atoll.learner.unedited import boot
 
 LAST_WORK_S, POLL_S = 3.0, 0.5

@@ -69,7 +69,7 @@ class NodeState(msgspec.Struct, frozen=True):
     encoded_problem: str = ""
     """The problem that has made the site exit, if any (`problems.encode`)."""
     is_writing: bool = False
-    """Whether the command has written or sent anything lately (`supervisor.IDLE_S`)."""
+    """Whether the command has written or sent anything lately (`running_command.IDLE_S`)."""
     warnings: tuple[str, ...] = ()
     """The warnings that Atoll has logged inside the command, for `atoll up` to show."""
     heard: LastHeard = LastHeard()

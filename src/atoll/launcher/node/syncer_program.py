@@ -28,9 +28,10 @@ from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.attempt import Attempt
 from atoll.launcher.node.endings import RUN_IS_OVER, STOPPED, ExitReason
 from atoll.launcher.node.part import Part, syncers_folder
+from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import FailedStart, Restarts
 from atoll.launcher.node.state import StateFile
-from atoll.launcher.node.supervisor import CommandLine, Supervisor
+from atoll.launcher.node.supervisor import Supervisor
 from atoll.threads import exit_on_crash, new_thread
 
 FENCED = 3
