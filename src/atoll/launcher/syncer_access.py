@@ -36,7 +36,7 @@ def reaching(engine: Engine, syncer: Part, invite: Invite) -> Iterator[Watcher]:
     if invite.store:
         yield Watcher(invite, None)
         return
-    with engine.reach(syncer.port) as address:
+    with engine.connect_to_syncer(syncer.port) as address:
         # If the syncer runs on this machine, its last status stays readable after it exits.
         is_saved_here = engine.on == HERE and engine.folder.invite.exists()
         saved_files = engine.folder.blobs() if is_saved_here else None

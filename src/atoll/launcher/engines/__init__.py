@@ -148,10 +148,10 @@ class Engine(ABC):
     #     from              to                 method                 returns
     #     a site anywhere   a syncer here      route_to_syncer        an address or a tunnel
     #     a site anywhere   a syncer here      is_reached_by          whether that would work
-    #     a site here       an SSH server      can_reach              whether that would work
+    #     a site here       an SSH server      can_reach_ssh_server   whether that would work
     #     a site here       this machine       forwards_from_sites    commands to keep running
     #     this machine      a syncer here      forward_to_syncer      a command to keep running
-    #     this machine      a syncer here      reach                  an address, in a context
+    #     this machine      a syncer here      connect_to_syncer      an address, in a context
 
     def syncer_options(self, site_options: dict[str, object]) -> dict[str, object]:
         """The `options` that a syncer inherits from the site that it accompanies."""
@@ -177,7 +177,7 @@ class Engine(ABC):
         """Whether a site at the place `site` could reach a syncer here. Needs no setup."""
         return True
 
-    def can_reach(self, tunnel: SshTunnel) -> bool:
+    def can_reach_ssh_server(self, tunnel: SshTunnel) -> bool:
         """Whether this place gets an answer from the tunnel's SSH server. True if unknown."""
         return True
 
@@ -192,7 +192,7 @@ class Engine(ABC):
         """
         return []
 
-    def reach(self, port: int) -> AbstractContextManager[Address]:
+    def connect_to_syncer(self, port: int) -> AbstractContextManager[Address]:
         """A context manager that gives this machine an address for a syncer that runs here."""
         raise EngineError(f"a syncer on {self.on} has no fixed address: {USE_BUCKET}")
 

@@ -209,7 +209,7 @@ class Here(Engine):
     def route_to_syncer(self, port: int, site: Engine) -> Address:
         return Address(LOOPBACK if site is self else socket.gethostname(), port)
 
-    def reach(self, port: int) -> AbstractContextManager[Address]:
+    def connect_to_syncer(self, port: int) -> AbstractContextManager[Address]:
         return nullcontext(Address(LOOPBACK, port))
 
 

@@ -101,7 +101,7 @@ class Kubernetes(Engine):
             if not part.table.image:
                 raise EngineError(f"{part.name} needs an image with Bash and Atoll: set `image`")
             # Let the cluster validate the Job. It gets another name, as the real Job may exist.
-            renaming = {"metadata": {"name": f"{self._manifests.name(part.name)}-try"}}
+            renaming = {"metadata": {"name": f"{self._manifests.object_name(part.name)}-try"}}
             trial = merge_manifests(self._manifests.job(part), renaming)
             self._apply([trial], "--dry-run=server")
             self._check_capacity(part)
@@ -142,7 +142,9 @@ class Kubernetes(Engine):
                 chunk = {f"work-{number}": work[offset : offset + CHUNK_BYTES]}
                 items.append(self._manifests.secret(part, f"-{number}", chunk))
             # An earlier upload may have had more chunks, so delete all of them first.
-            old = [f"{self._manifests.name(part.name)}-{number}" for number in range(NUM_CHUNKS)]
+            old = [
+                f"{self._manifests.object_name(part.name)}-{number}" for number in range(NUM_CHUNKS)
+            ]
             self._call("delete", "secrets", "--ignore-not-found", *old)
         self._apply(items)
 
@@ -210,7 +212,11 @@ class Kubernetes(Engine):
 
     def fetch_syncer_json(self) -> bytes | None:
         text = self._call(
-            "get", "secret", self._manifests.name(SYNCER), "--ignore-not-found", "--output=json"
+            "get",
+            "secret",
+            self._manifests.object_name(SYNCER),
+            "--ignore-not-found",
+            "--output=json",
         )
         return base64.b64decode(json.loads(text)["data"][PART]) if text else None
 
@@ -227,14 +233,14 @@ class Kubernetes(Engine):
         if not isinstance(site, Kubernetes) or site.context != self.context:
             return super().route_to_syncer(port, site)  # raises: the Service is cluster-internal
         namespace = self._call("config", "view", "--minify", "--output=jsonpath={..namespace}")
-        return Address(f"{self._manifests.name(SYNCER)}.{namespace or 'default'}.svc", port)
+        return Address(f"{self._manifests.object_name(SYNCER)}.{namespace or 'default'}.svc", port)
 
     @contextmanager
-    def reach(self, port: int) -> Iterator[Address]:
+    def connect_to_syncer(self, port: int) -> Iterator[Address]:
         local_port = free_port(port)  # the syncer's own port number, if that is free here
         forward = [
             "port-forward",
-            f"service/{self._manifests.name(SYNCER)}",
+            f"service/{self._manifests.object_name(SYNCER)}",
             f"{local_port}:{port}",
         ]
         with Forward([[*self._kubectl, *forward]]):

@@ -38,7 +38,7 @@ class Manifests:
     def __init__(self, run: str) -> None:
         self.run = run
 
-    def name(self, name: str) -> str:
+    def object_name(self, name: str) -> str:
         """The name of a part's objects. It is short enough for Kubernetes to add its suffixes."""
         return label_of(f"atoll-{self.run}-{name}", 48)
 
@@ -57,7 +57,7 @@ class Manifests:
         The stamp identifies the run and the part's configuration. It is empty while the run has no
         ID yet, as in `atoll up --print`.
         """
-        identity = {"name": self.name(part.name) + suffix, "labels": self._labels(part.name)}
+        identity = {"name": self.object_name(part.name) + suffix, "labels": self._labels(part.name)}
         metadata = identity | {"annotations": {"atoll/stamp": part.stamp if part.run_id else ""}}
         api = "batch/v1" if kind == "Job" else "v1"
         return {"apiVersion": api, "kind": kind, "metadata": metadata, **rest}
@@ -98,7 +98,7 @@ class Manifests:
     def _pod(self, part: Part) -> Manifest:
         """The spec of the part's pods, with the user's `options` merged in."""
         settings = part.table
-        name = self.name(part.name)
+        name = self.object_name(part.name)
         chunks = [{"name": f"{name}-{number}", "optional": True} for number in range(NUM_CHUNKS)]
         secrets = [{"secret": secret} for secret in ({"name": name}, *chunks)]
         has_volume = _needs_volume(part)
@@ -133,7 +133,7 @@ class Manifests:
     def _container(self, part: Part) -> Manifest:
         """The pod's only container, in which `k8s_pod.sh` starts the part."""
         settings = part.table
-        name = self.name(part.name)
+        name = self.object_name(part.name)
         first_node = {"name": "MASTER_ADDR", "value": f"{name}-0.{name}"}
         return {
             "name": "atoll",

@@ -11,7 +11,7 @@
     a pod is pending or running                      running
     a queue such as Kueue has suspended the Job      waiting
     a pod has failed, and isn't replaced yet         waiting
-    anything else, such as a Job that is just new    running
+    anything else, such as a newly created Job       running
 """
 
 from __future__ import annotations

@@ -231,7 +231,7 @@ class Ray(Engine):
         head = next(node for node in self._live_nodes() if HEAD in node["Resources"])
         return Address(head["NodeManagerAddress"], port)
 
-    def reach(self, port: int) -> AbstractContextManager[Address]:
+    def connect_to_syncer(self, port: int) -> AbstractContextManager[Address]:
         return nullcontext(
             Address(self._head_host, port) if self._head_host else self.route_to_syncer(port, self)
         )

@@ -49,7 +49,7 @@ class ShellEngine(Engine):
         """Test the connection to the syncer. Slurm tests from the login node, to skip the queue."""
         self._first_shell.run('bash "$part/start.sh" probe', part.name, is_slow=True)
 
-    def can_reach(self, tunnel: SshTunnel) -> bool:
+    def can_reach_ssh_server(self, tunnel: SshTunnel) -> bool:
         # From this place, a private address may lead to a different machine, so compare host keys.
         hosts_and_ports = [word for route in tunnel.routes for word in route]
         output = self._first_shell.run(

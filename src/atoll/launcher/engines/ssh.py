@@ -160,7 +160,7 @@ class Ssh(ShellEngine):
     def is_reached_by(self, site: Engine) -> bool:
         # A site is on this very machine, or on a Slurm cluster with this machine as its login node.
         is_next_to_syncer = site.syncer_on == self.on
-        return is_next_to_syncer or site.can_reach(self._tunnel)
+        return is_next_to_syncer or site.can_reach_ssh_server(self._tunnel)
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
         return [
@@ -171,7 +171,7 @@ class Ssh(ShellEngine):
         ]
 
     @contextmanager
-    def reach(self, port: int) -> Iterator[Address]:
+    def connect_to_syncer(self, port: int) -> Iterator[Address]:
         # Prefer the syncer's own port number, so that commands such as `atoll remove` can use the
         # tunnel too. With ssh://localhost, the syncer itself listens on that port.
         local_port = free_port() if is_loopback(self._server_host) else free_port(port)

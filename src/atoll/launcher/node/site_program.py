@@ -86,9 +86,9 @@ class SiteProgram:
             "WANDB_RUN_ID": curve,
             "WANDB_RESUME": "allow",
         }
-        # With one seed, all sites get the same splits, shuffles and order of sets, even if the
-        # script sets none. It comes from the run's name, not its ID: a run that continues from a
-        # fetched model has a new ID, but needs the same held-out samples.
+        # With one seed, all sites split and shuffle alike, and iterate over Python sets in the same
+        # order, even if the script sets no seed. It comes from the run's name, not its ID: a run
+        # that continues from a fetched model has a new ID, but needs the same held-out samples.
         seed = str(zlib.crc32(self.invite.run.encode()))
         arguments = [word for word in self.line.words if len(word) < MAX_ARGUMENT_LENGTH]
         return {

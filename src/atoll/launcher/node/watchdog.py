@@ -7,7 +7,7 @@ I/O. A site is *loading* until its command has joined the run.
     is still loading when the run ends                            0
     is still loading when the run is suspended                    2
     hasn't heard from the syncer for `max_alone_s`                2
-    has joined, but the syncer has missed it for `max_alone_s`    2
+    has joined, but is listed as missing for `max_alone_s`        2
     writes nothing, over an hour after the run's end              2
 
 Exit code 2 (`site.MISTAKE`) tells a scheduler not to start the site again. `part` is the site's
@@ -45,10 +45,10 @@ def why_not_start(part: Part, poll: Poll) -> ExitReason | None:
     # With `atoll up --continue`, an ended run may be extended, as long as its syncer answers.
     if phase == ENDED and not (part.continues and poll.answers):
         return ExitReason(0, "the run is over")
-    return _sent_home(poll) if phase == SUSPENDED else None
+    return _exit_for_suspension(poll) if phase == SUSPENDED else None
 
 
-def _sent_home(poll: Poll) -> ExitReason:
+def _exit_for_suspension(poll: Poll) -> ExitReason:
     """The reason to exit for a site whose run is suspended."""
     problem = problems.SiteSuspended(poll.status["why"])
     why, encoded = explain(problem, UP), problems.encode(problem)
@@ -60,35 +60,39 @@ class Watchdog:
 
     def __init__(self, part: Part, now_s: float) -> None:
         self.part = part
-        self._training_s = now_s
+        self._last_unended_s = now_s
         """The last tick at which the run hadn't ended."""
-        self._present_s = now_s
+        self._last_responsive_s = now_s
         """The last tick at which the command didn't seem frozen."""
 
     def tick(self, poll: Poll, node: NodeState, now_s: float) -> ExitReason | None:
         """The reason to stop the site now; None if it should keep running."""
         part = self.part
-        phase = poll.status.get("phase")
-        # A process that never releases the GIL sends no reports. The syncer lists it as missing,
-        # and only this node can tell that it is still there.
-        is_missing = poll.answers and part.name in poll.status.get("missing", ())
-        seems_frozen = is_missing and node.has_learner
-        if not seems_frozen:
-            self._present_s = now_s
-        if 0 < part.max_alone_s < now_s - self._present_s:
+        if not self._seems_frozen(poll, node):
+            self._last_responsive_s = now_s
+        if 0 < part.max_alone_s < now_s - self._last_responsive_s:
             return ExitReason(site.MISTAKE, FROZEN.format(part.max_alone_s))
+        phase = poll.status.get("phase")
         is_loading = node.stage != "running"
         if phase == SUSPENDED and is_loading:
-            return _sent_home(poll)
+            return _exit_for_suspension(poll)
         if phase == ENDED:
             # After `atoll up --continue`, the site's new config may make the run longer.
-            may_reopen = part.continues and not node.has_stepped
-            if is_loading and not may_reopen:
+            may_extend_run = part.continues and not node.has_stepped
+            if is_loading and not may_extend_run:
                 return ExitReason(0, "the run has ended before this site could join")
-            ended_for_s = max(now_s - self._training_s, poll.silent_s)
+            ended_for_s = max(now_s - self._last_unended_s, poll.silent_s)
             return HUNG if ended_for_s > SAVING_S and not node.is_writing else None
         if is_alone(part, poll):
             why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
             return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
-        self._training_s = now_s
+        self._last_unended_s = now_s
         return None
+
+    def _seems_frozen(self, poll: Poll, node: NodeState) -> bool:
+        """Whether the syncer lists the site as missing, although its process is still in the run.
+
+        That happens if the process never releases the GIL, so that it can't send its reports.
+        """
+        is_missing = poll.answers and self.part.name in poll.status.get("missing", ())
+        return is_missing and node.has_learner
