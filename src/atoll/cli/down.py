@@ -9,7 +9,6 @@ part runs, such as `ssh://me@box`.
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -17,7 +16,7 @@ import typer
 
 from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.launched_run import launched_run
-from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json
+from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json, warn
 from atoll.cli.summary import is_over, json_summary
 from atoll.cli.watch import status_line
 from atoll.common.observe.status import outcome_in
@@ -76,11 +75,6 @@ def down(
             _stop(launched, as_json)
         else:
             take_down(launched, options, discard, as_json)
-
-
-def warn(text: str) -> None:
-    """Print to standard error."""
-    print(text, file=sys.stderr)
 
 
 def _stop(run: FoundRun, as_json: bool) -> None:

@@ -18,9 +18,8 @@ import msgspec
 import typer
 from rich.table import Table
 
-from atoll.cli.down import warn
 from atoll.cli.launched_run import launched_run
-from atoll.cli.output import AsJson, WatchedRun, print_json, table_console
+from atoll.cli.output import AsJson, WatchedRun, print_json, table_console, warn
 from atoll.cli.quantities import megabytes
 from atoll.common.store.log.reader import has_begun
 from atoll.common.store.places import address_of, copy_folder, is_bucket, store_at

@@ -81,6 +81,16 @@ def print_json(document: Mapping[str, Any]) -> None:
     print(json.dumps(document, allow_nan=False), flush=True)
 
 
+def warn(text: str) -> None:
+    """Print to standard error."""
+    print(text, file=sys.stderr)
+
+
+def can_prompt() -> bool:
+    """Whether there is a terminal in which the user can answer a question."""
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
 def table_console() -> Console:
     """A console for tables. If output is redirected, it is wider than rich's default."""
     console = Console()

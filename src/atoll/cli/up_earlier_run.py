@@ -23,7 +23,8 @@ from pathlib import Path
 import msgspec
 import typer
 
-from atoll.cli.down import take_down, warn
+from atoll.cli.down import take_down
+from atoll.cli.output import can_prompt, warn
 from atoll.cli.up_run_file import RunSource
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.lookup import invite_at
@@ -37,7 +38,6 @@ from atoll.launcher.health import REPEAT
 from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.places import Places
 from atoll.launcher.request import LaunchRequest
-from atoll.launcher.rescue import LogLostError
 
 MAX_CHANGES_SHOWN = 5
 """If the experiment has changed, the question to the user lists at most this many changes."""
@@ -78,7 +78,7 @@ def continue_or_start(source: RunSource, stated: EarlierRunChoice, as_json: bool
         folder,
         source.text,
         experiment=experiment,
-        # Only the option agrees in advance to give up a lost syncer's state (`confirm_rescue`).
+        # Only the option agrees in advance to give up a lost syncer's state (`up_launch.py`).
         # An answer to the question about a changed experiment doesn't.
         may_lose_log=stated is EarlierRunChoice.CONTINUE,
         repeat=_how_to_repeat(stated),
@@ -123,7 +123,7 @@ def _ask_whether_to_continue(name: str, changes: list[str]) -> EarlierRunChoice:
     text = f"run {name!r} was started with another experiment: {listed}"
     if len(changes) > MAX_CHANGES_SHOWN:
         text += f"; and {len(changes) - MAX_CHANGES_SHOWN} more"
-    if not _can_ask():
+    if not can_prompt():
         raise SettingsError(
             f"{text}. Add --continue to keep training its model with these changes, or --new to "
             "fetch its model and start a new run"
@@ -134,10 +134,6 @@ def _ask_whether_to_continue(name: str, changes: list[str]) -> EarlierRunChoice:
     while answer not in ("c", "n"):
         answer = typer.prompt(question, err=True).lower()[:1]
     return EarlierRunChoice.CONTINUE if answer == "c" else EarlierRunChoice.NEW
-
-
-def _can_ask() -> bool:
-    return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> None:
@@ -167,16 +163,3 @@ def _fetched_model(name: str) -> Path | None:
     if model is None:
         warn(f"run {name!r} has no model yet, so it starts from the beginning")
     return model
-
-
-def confirm_rescue(error: LogLostError) -> None:
-    """Raise unless the user agrees to continue from a site's copy of the model.
-
-    That gives up the run's log (the syncer's saved state), whose machine may only be rebooting.
-    """
-    if _can_ask() and typer.confirm(f"{error}. Go on?", err=True):
-        return
-    raise SettingsError(
-        f"{error}. To do so, add --continue. If you can bring the syncer's machine "
-        "or disk back, do that instead"
-    ) from error
