@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.cli.summary import is_over, json_summary
+from atoll.cli.summary import json_summary
 from atoll.cli.watch import status_line, view
 from atoll.common.observe.dashboard.past import Past
-from atoll.common.observe.status import save_status
+from atoll.common.observe.status import is_at_rest, save_status
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import invite_to, read_invite, write_invite
 from atoll.common.protocol.passes import new_secret
@@ -141,8 +141,8 @@ def test_json_always_has_the_keys_that_0_6_has_promised():
 
 
 def test_only_an_ended_run_is_over():
-    assert not is_over(Poll(STATUS)) and not is_over(Poll({}, "gone"))
-    assert is_over(Poll({"phase": "ended"}))
+    assert not is_at_rest(STATUS) and not is_at_rest({})
+    assert is_at_rest({"phase": "ended"})
 
 
 def prepared(tmp_path: Path) -> tuple[Path, RunFolder]:

@@ -17,9 +17,9 @@ import typer
 from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.launched_run import launched_run
 from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json, warn
-from atoll.cli.summary import is_over, json_summary
+from atoll.cli.summary import json_summary
 from atoll.cli.watch import status_line
-from atoll.common.observe.status import outcome_in
+from atoll.common.observe.status import is_at_rest, outcome_in
 from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.lookup import watcher_at
@@ -97,7 +97,7 @@ def _print_end(poll: Poll, name: str, path: Path, as_json: bool) -> None:
     """Print the result of --only-stop. `path` is the run's folder or invite."""
     if as_json:
         print_json(json_summary(poll, name))
-    elif is_over(poll):
+    elif is_at_rest(poll.status):  # the run has ended, or is suspended
         print(f"{status_line(poll, name, path)}\n{next_step(path)}")
     else:
         print(f"run {name!r} is stopped\n{next_step(path)}")

@@ -105,11 +105,6 @@ class RunSummary:
     """The sites that take part, by name."""
 
 
-def is_over(poll: Poll) -> bool:
-    """Whether the run has ended, or is suspended."""
-    return is_at_rest(poll.status)
-
-
 def is_silence_explained(poll: Poll) -> bool:
     """Whether the poll's health already explains why the syncer doesn't answer.
 
@@ -123,7 +118,7 @@ def json_summary(poll: Poll, name: str) -> dict[str, Any]:
     """The `RunSummary` of the run called `name`, as a dictionary for JSON."""
     status, account = poll.status, account_in(poll.status)
     health: HealthStatus = status.get("health", {})
-    if not (poll.answers or is_over(poll) or is_silence_explained(poll)):
+    if not (poll.answers or is_at_rest(poll.status) or is_silence_explained(poll)):
         health = {**health, "state": "unknown", "why": poll.why}
     traffic = status.get("counts", {})
     is_in_steps = bool(status.get("budget_steps"))

@@ -1,8 +1,8 @@
 """`atoll watch`: show how a run is doing, from any machine that has its invite.
 
-The command polls the status of the run's syncer (its coordinator) until the run ends, and changes
-nothing. An *invite* is the file with the syncer's address and a credential. If the syncer doesn't
-answer, the command says why, and keeps polling.
+The command polls the status of the run's syncer (its coordinator) until the run is *at rest*,
+that is, ended or suspended. It changes nothing. An *invite* is the file with the syncer's address
+and a credential. If the syncer doesn't answer, the command says why, and keeps polling.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from atoll.cli.headline import (
 )
 from atoll.cli.output import OpensDashboard, WatchedRun, print_json
 from atoll.cli.quantities import short_duration
-from atoll.cli.summary import is_over, is_silence_explained, json_summary
+from atoll.cli.summary import is_silence_explained, json_summary
 from atoll.common.observe.account import account_in
 from atoll.common.observe.dashboard import saved
-from atoll.common.observe.status import Status, worded_for
+from atoll.common.observe.status import Status, is_at_rest, worded_for
 from atoll.common.watcher import Poll, Watcher, dashboard_address, history_of
 from atoll.core.explain import Audience
 from atoll.core.settings import SettingsError
@@ -90,11 +90,18 @@ def watch(
         polls = _polls(first_poll, poll_again, max(SHORTEST_INTERVAL_S, every_s))
         if once:
             polls = islice(polls, 1)
-        _show(polls, watcher.invite.run, run, once, as_json)
+        last_poll = _print_polls(polls, watcher.invite.run, run, once, as_json)
+        if is_at_rest(last_poll.status):
+            if not as_json:
+                print(*summary_lines(last_poll.status), next_step(run), sep="\n")
+        elif not last_poll.answers:  # only with --once: otherwise the polling would go on
+            raise typer.Exit(1)
 
 
-def _show(polls: Iterator[Poll], run_name: str, run: Path, once: bool, as_json: bool) -> None:
-    """Print the polls in the form that suits the output, and a summary if the run has ended.
+def _print_polls(
+    polls: Iterator[Poll], run_name: str, run: Path, once: bool, as_json: bool
+) -> Poll:
+    """Print the polls in the form that suits the output, and return the last poll.
 
     `run_name` is the run's name, and `run` is the path that the user passed.
     """
@@ -103,9 +110,8 @@ def _show(polls: Iterator[Poll], run_name: str, run: Path, once: bool, as_json: 
             print_json(json_summary(poll, run_name))
     elif once:
         poll = next(polls)
-        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(
-            view(poll, run_name, run)
-        )
+        console = Console(width=None if sys.stdout.isatty() else FILE_COLUMNS)
+        console.print(view(poll, run_name, run))
     elif Console().is_terminal:
         with Live(auto_refresh=False) as live:
             for poll in polls:
@@ -117,17 +123,13 @@ def _show(polls: Iterator[Poll], run_name: str, run: Path, once: bool, as_json: 
             if state != printed_state:
                 print(status_line(poll, run_name, run), flush=True)
                 printed_state = state
-    # `poll` is now the last one. Without --once, the polls only end when the run is over.
-    if not (poll.answers or is_over(poll)):
-        raise typer.Exit(1)
-    if is_over(poll) and not as_json:
-        print(*summary_lines(poll.status), next_step(run), sep="\n")
+    return poll
 
 
 def _polls(poll: Poll, poll_again: Callable[[], Poll], every_s: float) -> Iterator[Poll]:
-    """Yield `poll`, and then a new poll every `every_s` seconds until the run is over."""
+    """Yield `poll`, and then a new poll every `every_s` seconds until the run is at rest."""
     yield poll
-    while not is_over(poll):
+    while not is_at_rest(poll.status):
         time.sleep(every_s)
         poll = poll_again()
         yield poll
@@ -167,7 +169,7 @@ def _state_and_why(poll: Poll, run_name: str, run: Path) -> tuple[str, str]:
     """
     unknown = f"run '{run_name}' unknown"
     is_explained = is_silence_explained(poll) and not poll.is_store_at_fault
-    if poll.answers or is_over(poll) or is_explained:
+    if poll.answers or is_at_rest(poll.status) or is_explained:
         # Word the status's advice with commands that name this run.
         status = worded_for(poll.status, Audience("run", run=as_argument(run)))
         state, why = headline_parts(status)
@@ -189,7 +191,7 @@ def view(poll: Poll, run_name: str, run: Path) -> Group:
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
     has_metrics = "tally" in poll.status  # the key is missing until the run has a model
-    if has_metrics and not (is_over(poll) or is_silence_explained(poll)):
+    if has_metrics and not (is_at_rest(poll.status) or is_silence_explained(poll)):
         parts += [truncated(line) for line in metric_lines(poll.status)]
         parts.append(_site_table(poll.status))
     return Group(*parts)
