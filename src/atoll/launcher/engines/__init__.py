@@ -32,7 +32,7 @@ from atoll.launcher.engines.answers import Leftover, checked_states, syncer_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.node.part import Part, PartState, SshTunnel
-from atoll.launcher.node.start_files import files_to_start, python_command_of, script_of
+from atoll.launcher.node.start_files import script_of
 
 ENGINES = {
     "here": "Here",
