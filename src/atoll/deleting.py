@@ -57,7 +57,7 @@ IN_MODEL_COPY = (r"([0-9]+\.safetensors|new)", _with_drafts(r"shard\.json"))
 _IN_LEARNER_FOLDERS = (
     # learners/a/metrics.jsonl. The file a.over says that site a has seen the run end.
     r"learners/[^/]+/(run\.invite|revoked|metrics\.jsonl|[^/]+\.over)",
-    # What the site has last heard from the syncer (`launcher/node/keeper.py`).
+    # What the site has last heard from the syncer (`launcher/node/run_polling.py`).
     "learners/[^/]+/" + _with_drafts(r"heard\.json"),
     # learners/a/a.0.model/: the copy of the model at rank 0
     *_below(r"learners/[^/]+/[^/]+\.[0-9]+\.model", IN_MODEL_COPY),

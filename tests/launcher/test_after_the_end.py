@@ -19,7 +19,7 @@ from atoll.launcher import graceful_end
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.found_run import FoundRun
-from atoll.launcher.node import endings, keeper, program, running_command, supervisor
+from atoll.launcher.node import endings, program, run_polling, running_command, supervisor
 from atoll.launcher.node.activity import OutputWatch
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.restarts import Restarts
@@ -110,11 +110,11 @@ def test_quiet_command_is_stopped_an_hour_after_the_end(
     report = StateFile()
     report.update(stage="running", has_stepped=True)
     clock = Clock(lambda now_s: report.update(is_writing=now_s < quiet_from_s))
-    monkeypatch.setattr(keeper, "time", clock)
+    monkeypatch.setattr(run_polling, "time", clock)
     part = Part("reef", SiteTable("a"), max_alone_s=1800)
     watcher: Any = SimpleNamespace(poll=poll)
-    assert keeper._await_reason_to_stop(part, watcher, report, Path()).code == 2
-    assert clock.now_s == pytest.approx(stopped_s, abs=keeper.POLL_S)
+    assert run_polling.await_reason_to_stop(part, watcher, report, Path()).code == 2
+    assert clock.now_s == pytest.approx(stopped_s, abs=run_polling.POLL_S)
 
 
 def test_frozen_command_is_stopped_once_the_run_has_missed_it_for_long() -> None:

@@ -4,7 +4,7 @@ This adds four steps to what `atoll run` does:
 
     1. Open an SSH tunnel to the syncer, if the site needs one, and point the invite at it.
     2. Wait until the syncer answers. Only then start the training command.
-    3. Stop the command if it only wastes machine time (`watchdog.py`).
+    3. Stop the command if it only wastes machine time (`run_polling.py`).
     4. If the site gives up, tell the syncer, so that no other site waits for it.
 
 A *part* is the syncer or one site, as `atoll up` starts it (`part.py`). The *invite* holds the
@@ -23,17 +23,11 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
-
-from atoll.common.observe.account import account_in
-from atoll.common.observe.status import Status
 from atoll.common.protocol import site
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import Invite, invite_in, text_of
 from atoll.common.protocol.private import replace_private
-from atoll.common.store.disk import write_whole
-from atoll.common.store.log import OtherRun
-from atoll.common.syncer_client import RefusedHereError, tell_given_up
+from atoll.common.syncer_client import tell_given_up
 from atoll.common.watcher import Poll, Watcher
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import FINISHING
@@ -44,11 +38,12 @@ from atoll.launcher.node.endings import ExitReason
 from atoll.launcher.node.part import CAN_MOVE, COPY_NOTES, PART, Part
 from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import Restarts
+from atoll.launcher.node.run_polling import await_reason_to_stop, load_last_heard
 from atoll.launcher.node.site_program import SiteProgram
-from atoll.launcher.node.state import LastHeard, StateFile
+from atoll.launcher.node.state import StateFile
 from atoll.launcher.node.supervisor import Supervisor
 from atoll.launcher.node.tunnel import CONNECT_S, Forward, commands_to_relay, tunnel_commands
-from atoll.launcher.node.watchdog import Watchdog, is_alone, why_not_start
+from atoll.launcher.node.watchdog import is_alone, why_not_start
 from atoll.threads import exit_on_crash, new_thread
 
 PROBE_S = 5.0
@@ -57,16 +52,6 @@ time for each of its routes.
 """
 MAX_COPY_NOTES = 5
 """How many conflicts between uploaded files and the site's own are shown to the user."""
-POLL_S = 10.0
-"""The pause between the watchdog's polls of the syncer."""
-LOADING_POLL_S = 2.0
-"""The pause while the site is still loading, or merging hasn't begun. It is shorter, because the
-syncer exits soon after the run's end.
-"""
-HEARD_FILE = "heard.json"
-"""Keeps a summary of the run's last status (`LastHeard`) across restarts, in the site's checkpoint
-folder.
-"""
 
 log = logging.getLogger("atoll.run")
 
@@ -89,7 +74,7 @@ def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
 
     with Forward(commands) if commands else nullcontext() as tunnel:
         node = _SiteNode(part, home, invite, only_probe)
-        node.load_last_heard()
+        node.restore_state()
         poll_or_exit = node.wait_for_syncer(tunnel, probe_s)
         if isinstance(poll_or_exit, ExitReason):
             return poll_or_exit
@@ -137,17 +122,15 @@ class _SiteNode:
         # A site on the user's own machine keeps its checkpoint in the run's folder.
         run_folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
         self._checkpoint = run_folder.of_learner(part.name)
-        """The folder with the site's copy of the model, and `HEARD_FILE`."""
+        """The folder with the site's copy of the model."""
         self._watcher = Watcher(invite)
         """Polls the syncer for the run's status."""
         self._state_file = StateFile(None if only_probe else home)
         """The part's `state.json`, which `atoll up` reads. A probe doesn't write it."""
 
-    def load_last_heard(self) -> None:
+    def restore_state(self) -> None:
         """Restore what the site knew about the run before a restart or a reboot."""
-        with suppress(OSError, msgspec.DecodeError):
-            saved = (self._checkpoint / HEARD_FILE).read_bytes()
-            self._state_file.update(heard=msgspec.json.decode(saved, type=LastHeard))
+        load_last_heard(self._state_file, self._checkpoint)
 
     def wait_for_syncer(self, tunnel: Forward | None, probe_s: float) -> Poll | ExitReason:
         """Poll until the syncer answers, or the run is known to be over or suspended.
@@ -200,48 +183,13 @@ class _SiteNode:
 
         def run_watchdog() -> None:
             watchdog_reasons.append(
-                _await_reason_to_stop(part, self._watcher, state_file, checkpoint)
+                await_reason_to_stop(part, self._watcher, state_file, checkpoint)
             )
             os.kill(os.getpid(), signal.SIGTERM)  # the supervisor then stops the command cleanly
 
         new_thread("alone", run_watchdog, on_crash=exit_on_crash).start()
         reason = Supervisor(program, restarts, state_file).run()
         return watchdog_reasons[0] if watchdog_reasons else reason
-
-
-def _save_last_heard(status: Status, state_file: StateFile, checkpoint: Path) -> None:
-    """Record the run's status, which `atoll up` needs if the syncer's machine is lost."""
-    # "merging" is empty until the run knows what kind of model it has, and so how to merge.
-    if status.get("merging"):
-        heard = LastHeard(
-            progress=status["health"]["progress"],
-            merges_as_new=status["merges_as_new"],
-            training=status["training"],
-            has_whole_loops=status["has_whole_loops"],
-            account=account_in(status),
-        )
-        state_file.update(heard=heard)
-        with suppress(OSError):
-            write_whole(checkpoint / HEARD_FILE, msgspec.json.encode(heard).decode())
-
-
-def _await_reason_to_stop(
-    part: Part, watcher: Watcher, state_file: StateFile, checkpoint: Path
-) -> ExitReason:
-    """Poll the syncer until there is a reason to stop the site, and return that reason."""
-    # `max_alone_s` is how long the site may go without the syncer; 0 means no limit.
-    usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
-    watchdog = Watchdog(part, time.monotonic())
-    while True:
-        try:
-            poll = watcher.poll()
-        except (RefusedHereError, OtherRun) as error:
-            return ExitReason(site.MISTAKE, str(error))
-        _save_last_heard(poll.status, state_file, checkpoint)
-        if reason := watchdog.tick(poll, state_file.state, time.monotonic()):
-            return reason
-        is_early = state_file.state.stage != "running" or not poll.status.get("merging")
-        time.sleep(min(LOADING_POLL_S, usual_pause_s) if is_early else usual_pause_s)
 
 
 def _how_to_connect(part: Part) -> str:

@@ -1,7 +1,7 @@
 """Decides when to stop a site that only wastes machine time.
 
-`keeper.py` polls the syncer, and hands each result to this module, which reads no clock and does no
-I/O. A site is *loading* until its command has joined the run.
+`run_polling.py` polls the syncer, and hands each result to this module, which reads no clock and
+does no I/O. A site is *loading* until its command has joined the run.
 
     the site                                                      exit code
     is still loading when the run ends                            0
