@@ -105,8 +105,8 @@ def _where_best_checkpoint_is(launch: Launch) -> str:
 def _unfinished_sites(launch: Launch) -> list[str]:
     """The sites to warn about, because their command has trained, but didn't finish.
 
-    A site that failed while this command was watching has been reported already. That leaves the
-    sites that the syncer told to exit, and all sites of a run that had ended before this command.
+    A site that failed while `atoll up` was watching has been reported already. That leaves the
+    sites that the syncer told to exit, and all sites of a run that had ended before `atoll up`.
     """
     return [
         name

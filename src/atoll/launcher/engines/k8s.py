@@ -142,9 +142,8 @@ class Kubernetes(Engine):
                 chunk = {f"work-{number}": work[offset : offset + CHUNK_BYTES]}
                 items.append(self._manifests.secret(part, f"-{number}", chunk))
             # An earlier upload may have had more chunks, so delete all of them first.
-            old = [
-                f"{self._manifests.object_name(part.name)}-{number}" for number in range(NUM_CHUNKS)
-            ]
+            prefix = self._manifests.object_name(part.name)
+            old = [f"{prefix}-{number}" for number in range(NUM_CHUNKS)]
             self._call("delete", "secrets", "--ignore-not-found", *old)
         self._apply(items)
 
@@ -211,13 +210,8 @@ class Kubernetes(Engine):
     # ------------------------------------------------------------ hosting the syncer
 
     def fetch_syncer_json(self) -> bytes | None:
-        text = self._call(
-            "get",
-            "secret",
-            self._manifests.object_name(SYNCER),
-            "--ignore-not-found",
-            "--output=json",
-        )
+        secret = self._manifests.object_name(SYNCER)
+        text = self._call("get", "secret", secret, "--ignore-not-found", "--output=json")
         return base64.b64decode(json.loads(text)["data"][PART]) if text else None
 
     def syncer_options(self, site_options: dict[str, object]) -> dict[str, object]:

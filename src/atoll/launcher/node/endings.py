@@ -25,14 +25,7 @@ from typing import NamedTuple, assert_never
 from atoll.common.protocol import site
 from atoll.core import problems
 from atoll.core.explain import BY_HAND, Audience, explain
-from atoll.core.outcomes import (
-    Crashed,
-    PartDone,
-    Preempted,
-    Refused,
-    RunEnded,
-    SentHome,
-)
+from atoll.core.outcomes import Crashed, PartDone, Preempted, Refused, RunEnded, SentHome
 from atoll.launcher.node.attempt import Attempt
 from atoll.launcher.node.restarts import FailedStart, Restarts
 
