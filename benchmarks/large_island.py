@@ -119,7 +119,7 @@ def learn(
                 )
                 readings.append([learner.version / num_fragments, step, *counts])
     rounds, steps, cpu_s, in_step_s, num_bytes = (b - a for a, b in zip(*readings, strict=True))
-    near_bytes = operations.model.num_buffers * operations.model.buffer_bytes
+    near_bytes = operations.model.pool.num_buffers * operations.model.pool.buffer_bytes
     held = sum(each.numel() for each in weights)
     metrics = {
         "through_rank_0": num_bytes / rounds / numel * (rank == 0),

@@ -38,7 +38,8 @@ from torch import nn
 import atoll
 from atoll.common.protocol.invite import write_invite
 from atoll.launcher.config.ports import free_port
-from atoll.learner.distributed.operations import CutOperation, Operation, Operations
+from atoll.learner.distributed.operations import Operations
+from atoll.learner.distributed.tasks import CutOperation, Operation
 from atoll.learner.learner import Learner
 
 SEED = 0

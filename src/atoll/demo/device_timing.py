@@ -17,14 +17,10 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 from atoll.learner.channel import Channel
-from atoll.learner.distributed.operations import (
-    CutOperation,
-    InstallOperation,
-    Operation,
-    Operations,
-)
+from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.setup import operations_for
+from atoll.learner.distributed.tasks import CutOperation, InstallOperation, Operation
 from atoll.learner.distributed.weights import Weights
 from atoll.tensors import Layout
 from atoll.tensors.fastest import FASTEST

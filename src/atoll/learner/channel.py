@@ -19,7 +19,7 @@ from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
 from atoll.core.received import NOTHING, Received
 from atoll.learner.device_scalars import Scalar
-from atoll.learner.distributed.operations import Operation
+from atoll.learner.distributed.tasks import Operation
 from atoll.learner.errors import DriverDiedError
 
 

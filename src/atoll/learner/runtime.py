@@ -441,7 +441,7 @@ class LearnerRuntime:
             if is_slow and is_untrained:
                 yield
             else:
-                with self._model.use_published(operations.shard):
+                with operations.backup.use_published(operations.shard):
                     yield
 
     def keep_alive(self) -> None:
@@ -653,7 +653,7 @@ class LearnerRuntime:
         self._tell_driver(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
         self._processes.stop(GOODBYE_S, is_in_order=is_in_order)
         self._model.before_writing()  # a GPU copy may still be reading the parameters
-        self._model.release()
+        self._processes.operations.backup.release()
         if self.has_ended:
             # `atoll down` uses the model's copy if the syncer's disk is lost.
             self._processes.operations.saved.finish(keeps=site.is_under_up())

@@ -37,8 +37,9 @@ from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, digest_of_weights
 from atoll.core.learner.state import NON_FINITE
 from atoll.core.settings import SettingsError
-from atoll.learner.distributed.operations import CutOperation, Operations
+from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.shard import NotFiniteError
+from atoll.learner.distributed.tasks import CutOperation
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
 

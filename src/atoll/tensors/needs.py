@@ -65,7 +65,7 @@ def process_needs(
     """
     buffers = num_buffers(buffer_bytes, num_held)
     # With fewer than `MAX_BUFFERS` on the device, there is one more buffer on the host. See
-    # `ModelAccess.allocate`.
+    # `BufferPool.allocate`.
     spare_bytes = buffer_bytes if buffers < MAX_BUFFERS else 0
     shard_bytes = encoded_bytes("fp32", num_owned)  # the process's share of the merged model
     host = shard_bytes + own_bytes + round(IN_TRANSIT * encoded_bytes(codec, num_owned))

@@ -14,13 +14,9 @@ from torch import Tensor, nn
 
 from atoll.learner.channel import Channel
 from atoll.learner.distributed import setup
-from atoll.learner.distributed.operations import (
-    CutOperation,
-    InstallOperation,
-    Operation,
-    Operations,
-)
+from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone
+from atoll.learner.distributed.tasks import CutOperation, InstallOperation, Operation
 from atoll.learner.distributed.weights import Weights
 from atoll.learner.errors import DriverDiedError, JoinError
 from atoll.tensors import Layout
@@ -100,7 +96,7 @@ def cut_and_keep(tensors: dict[str, Tensor]) -> None:
         )
         assert torch.equal(holding(operations), first + 13)
         operations.settle()
-        with operations.model.use_published(operations.shard):
+        with operations.backup.use_published(operations.shard):
             assert torch.equal(holding(operations), first + 10)
         assert torch.equal(holding(operations), first + 13)
     assert pointers == [each.data_ptr() for each in tensors.values()]
@@ -138,11 +134,11 @@ def test_cut_before_a_prepared_install_builds_on_the_installed_version() -> None
 
 def test_more_jobs_than_rooms_take_turns() -> None:
     with started(mixed()) as operations:
-        cuts = [CutOperation(0) for _ in range(3 * operations.model.num_buffers)]
+        cuts = [CutOperation(0) for _ in range(3 * operations.model.pool.num_buffers)]
         for cut in cuts:
             operations.order(cut)
         while not operations.is_idle:
-            assert len(operations.ready) <= operations.model.num_buffers
+            assert len(operations.ready) <= operations.model.pool.num_buffers
             operations.carry_out(len(operations.ready))
             time.sleep(0.001)
         assert not any(sent(operations, cut).any() for cut in cuts)
@@ -185,8 +181,8 @@ def test_own_values_survive_a_save_inside_an_evaluation() -> None:
         at_one_boundary(operations, install(operations, torch.ones(1024)))
         operations.settle()
         tensors["w"] += 1
-        with operations.model.use_published(operations.shard):
-            with operations.model.use_published(operations.shard):
+        with operations.backup.use_published(operations.shard):
+            with operations.backup.use_published(operations.shard):
                 pass
             assert (tensors["w"] == 1).all()
         assert (tensors["w"] == 2).all()
@@ -196,11 +192,11 @@ def test_second_block_that_outlasts_the_first_ends_with_what_was_shown() -> None
     tensors = {"w": torch.full((1024,), 2.0)}
     with started(tensors) as operations, ExitStack() as first:
         with torch.inference_mode():
-            first.enter_context(operations.model.use_published(operations.shard))
+            first.enter_context(operations.backup.use_published(operations.shard))
         tensors["w"].fill_(7)  # a Trainer loads its best checkpoint
-        with operations.model.use_published(operations.shard):
+        with operations.backup.use_published(operations.shard):
             first.close()
-            operations.model.release()
+            operations.backup.release()
             assert (tensors["w"] == 2).all(), "its own work is what it sends when it leaves"
         assert (tensors["w"] == 7).all()
 
@@ -224,7 +220,7 @@ def test_saved_shard_is_only_used_if_it_is_sound(
         found = setup.saved_versions(Alone(), operations)
         assert found == ({} if harm else {0: Version(7, "digest 7")})
         assert ("downloading fragment 0 instead" in caplog.text) == bool(harm)
-        with operations.model.use_published(operations.shard):
+        with operations.backup.use_published(operations.shard):
             assert harm or torch.equal(holding(operations), values)
 
 

@@ -55,22 +55,22 @@ INSTALLS = Installs()
 
 
 def record_installs(module: Any) -> None:
-    finish_install = module.Operations._finish_install
+    finish_install = module.TaskFinisher._finish_install
 
-    def recording(operations: Any, task: Any) -> None:
-        finish_install(operations, task)
-        owned = [values.numpy() for _, values in operations.shard.slices(task.header.fragment)]
+    def recording(finisher: Any, task: Any) -> None:
+        finish_install(finisher, task)
+        owned = [values.numpy() for _, values in finisher._shard.slices(task.header.fragment)]
         install = {
             "site": os.environ["ATOLL_NAME"],
-            "rank": operations._ranks.rank,
-            "num_ranks": operations._ranks.size,
+            "rank": finisher._ranks.rank,
+            "num_ranks": finisher._ranks.size,
             "fragment": task.header.fragment,
             "version": task.header.version,
             "bit_sum": sum(int(values.view("<u4").sum(dtype="<u8")) for values in owned),
         }
         INSTALLS.add(install)
 
-    module.Operations._finish_install = recording
+    module.TaskFinisher._finish_install = recording
 
 
 def braking_share(brake: Path) -> float:
@@ -131,7 +131,7 @@ def shrink_tiles(module: Any) -> None:
 
 
 HOOKS = {
-    "atoll.learner.distributed.operations": record_installs,
+    "atoll.learner.distributed.after_boundary": record_installs,
     "atoll.learner.learner": watch_steps,
     "atoll.syncer.settings": shrink_tiles,
 }

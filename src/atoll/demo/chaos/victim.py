@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from atoll.demo.chaos.orders import DiskOnOrders, announce, jump_on_orders, kind_in, order_for
-from atoll.learner.distributed.operations import CutOperation
+from atoll.learner.distributed.tasks import CutOperation
 from atoll.learner.learner import Learner
 from atoll.learner.transfers import Transfers
 from atoll.tensors.tile_files import TileFile

@@ -16,8 +16,8 @@ first process (rank 0) talks to the syncer, and it only forwards encoded bytes.
                                                   add the buffer            training thread
                                                   update the shard          background
 
-`division.py` decides which process owns which values. `shard.py` does the arithmetic,
-`model_access.py` does the work at a boundary, and `operations.py` runs both in the right threads.
+Start with `operations.py`, which runs these stages in the right threads. `division.py` decides who
+owns which values, `shard.py` does the arithmetic, and `model_access.py` the work at a boundary.
 `together.py` makes all processes do an operation at the same boundary. A learner with one process
 uses the same code, with `one_process.py` in place of `together.py`.
 """

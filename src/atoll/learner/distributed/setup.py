@@ -20,6 +20,7 @@ from atoll.common.machine import free_disk_bytes, free_memory_bytes
 from atoll.learner.channel import Channel
 from atoll.learner.distributed.division import Box, Division
 from atoll.learner.distributed.model_access import ModelAccess
+from atoll.learner.distributed.model_backup import ModelBackup
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import SavedShard, about_shard
@@ -59,8 +60,8 @@ def operations_for(
     num_owned = sum(portion.size for portion in chain.from_iterable(portions))
     needs = process_needs(
         num_owned=num_owned,
-        own_bytes=sum(model.own_bytes),
-        buffer_bytes=model.buffer_bytes,
+        own_bytes=sum(model.pool.own_bytes),
+        buffer_bytes=model.pool.buffer_bytes,
         num_held=model.num_held,
         has_gpu=model.side is not None,
         codec="int4",
@@ -68,7 +69,13 @@ def operations_for(
     machines = _needs_by_machine(ranks, needs)
     here = machines[socket.gethostname()]
     ranks.agreed(lambda: _check_memory(here))
-    ranks.agreed(model.allocate)
+    backup = ModelBackup(model, ranks)
+
+    def allocate() -> None:
+        model.pool.allocate(model.device, model.side)
+        backup.allocate()
+
+    ranks.agreed(allocate)
     # A copy on disk is only useful if every process can save its shard.
     reasons = ranks.exchange("" if folder is None else _why_no_room(folder, needs, here))
     if any(reasons):
@@ -86,7 +93,7 @@ def operations_for(
             sum(process.disk for process in machine) for machine in machines.values()
         ),
     )
-    return Operations(ranks, model, shard, saved, channel.wake.set, channel.die)
+    return Operations(ranks, model, shard, saved, backup, channel.wake.set, channel.die)
 
 
 def saved_versions(ranks: Ranks | Alone, operations: Operations) -> dict[int, Version]:

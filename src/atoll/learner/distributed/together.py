@@ -35,9 +35,10 @@ from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
 from atoll.learner.channel import Channel, Crossed, StepReport
 from atoll.learner.distributed.lifeline import Lifeline
-from atoll.learner.distributed.operations import Operation, Operations
+from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.rank_status import RankStatus
 from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks
+from atoll.learner.distributed.tasks import Operation
 from atoll.learner.driver import LearnerDriver
 from atoll.learner.errors import LearnerOverError
 
