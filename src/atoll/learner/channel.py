@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from atoll.core.messages import RunProgress
-from atoll.core.reasons import Reason
+from atoll.core.reasons import ENDED, Reason
 from atoll.core.received import NOTHING, Received
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.distributed.tasks import Operation
@@ -47,9 +47,7 @@ class StepReport(NamedTuple):
 
 
 class Crossed(NamedTuple):
-    """The training thread's message after a boundary: its report, and the operations that it
-    did.
-    """
+    """The training thread's message after a boundary: its report, and the operations it did."""
 
     report: StepReport
     done: Sequence[Operation]
@@ -87,6 +85,16 @@ class Channel:
     """Functions that return other counters of activity, such as the samples that a DataLoader's
     worker has skipped.
     """
+
+    @property
+    def why_over(self) -> str:
+        """`over` as a sentence; empty while the learner is running."""
+        return "" if self.over is None else str(self.over)
+
+    @property
+    def has_run_ended(self) -> bool:
+        """Whether the learner has stopped because the run itself has ended."""
+        return self.over is not None and self.over.code == ENDED
 
     def end(self, reason: Reason, failed: bool) -> None:
         """Record that the learner has stopped."""

@@ -107,7 +107,7 @@ def join(syncer: Lender) -> Iterator[Callable[[], Learner]]:
 def step(learner: Learner) -> None:
     """Take a step, and wait until the reserve of leases is full again."""
     learner.step(tokens=8)
-    rows, channel = learner._runtime._leased, learner._runtime._channel
+    rows, channel = learner._runtime._reporter.leased, learner._runtime._channel
     assert rows is not None
     wanted = rows.reader.lease + rows.num_ahead
     until(lambda: channel.progress.leases[-1].lease >= wanted, "leases", LIMIT_S)

@@ -51,6 +51,10 @@ class OneProcess:
         self.must_stop = False
         """Whether the run has told the loop to stop, as of the last boundary."""
 
+    def tell_driver(self, event: object) -> None:
+        """Send an event to the driver."""
+        self.driver.tell(event)
+
     def must_leave(self, was_told: bool) -> bool:
         """Whether the loop has to end. `was_told`: this process got a signal to leave."""
         return was_told
@@ -124,7 +128,7 @@ class OneProcess:
     def say_goodbye(self) -> None:
         """Do nothing: there are no other processes to tell that this process is exiting."""
 
-    def stop(self, limit_s: float, is_in_order: bool) -> None:
+    def stop(self, limit_s: float, waits_for_operations: bool) -> None:
         """Stop the threads."""
         self.driver.wait_until_ended(limit_s)
         self.operations.stop(limit_s)

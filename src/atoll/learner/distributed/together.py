@@ -112,6 +112,11 @@ class Together:
         """Whether the run has told the loop to stop, as of the last boundary."""
         return self.channel.progress.must_stop
 
+    def tell_driver(self, event: object) -> None:
+        """Send an event to the driver, if it runs in this process."""
+        if self.driver is not None:
+            self.driver.tell(event)
+
     def must_leave(self, was_told: bool) -> bool:
         """Whether the loop has to end. This ignores `was_told` and uses the gathered statuses, so
         that all processes' loops end after the same step.
@@ -224,12 +229,12 @@ class Together:
         """
         self._lifeline.close(says_goodbye=True)
 
-    def stop(self, limit_s: float, is_in_order: bool) -> None:
-        """Stop the threads. Unless `is_in_order`, don't wait for operations in progress."""
+    def stop(self, limit_s: float, waits_for_operations: bool) -> None:
+        """Stop the threads. Only with `waits_for_operations` may they finish their current work."""
         self._lifeline.close(says_goodbye=False)
         if self.driver is not None:
             self.driver.wait_until_ended(limit_s)
-        self.operations.stop(limit_s if is_in_order else HASTY_STOP_S)
+        self.operations.stop(limit_s if waits_for_operations else HASTY_STOP_S)
 
     def _apply_statuses(self, statuses: Sequence[RankStatus]) -> None:
         """Update `channel` and the totals from the statuses of all processes."""

@@ -1,0 +1,122 @@
+"""`RunView`: what a learner can say about itself and its run, without waiting for anything.
+
+It is the base class of `LearnerRuntime` (`runtime.py`), which adds everything that acts. The
+answers come from three places:
+
+    `Membership`   what was fixed when the learner joined, such as the run's settings
+    `Channel`      the latest news from the syncer, which a background thread keeps up to date
+    `Counters`     the loop's own steps
+"""
+
+from __future__ import annotations
+
+from atoll.core.messages import RunProgress
+from atoll.core.scaling import scaled_learning_rate
+from atoll.learner.counters import Counters, ProgressEstimate
+from atoll.learner.distributed.one_process import OneProcess
+from atoll.learner.distributed.together import Together
+from atoll.learner.driver import ALONE
+from atoll.learner.membership import Membership
+from atoll.learner.run_terms import RunTerms
+
+
+class RunView:
+    """A learner's view of its run. `Learner` documents the members that both classes have."""
+
+    def __init__(self, processes: OneProcess | Together, membership: Membership):
+        self._processes = processes
+        """Does the work between two steps, in the same way for one process or several."""
+        self._channel = processes.channel
+        self._membership = membership
+        self._counters = Counters()
+        self._progress_estimate = ProgressEstimate()
+        self.name = membership.name
+        """The learner's name in the run."""
+        self.data_group = membership.data_group
+        """Which part of the site's data this process trains on."""
+
+    @property
+    def terms(self) -> RunTerms:
+        """The run's settings."""
+        return self._membership.terms
+
+    @property
+    def run_progress(self) -> RunProgress:
+        """The latest state of the run, as heard from the syncer. Between two steps, it is the same
+        in all of the site's processes.
+        """
+        return self._channel.progress
+
+    @property
+    def progress(self) -> float:
+        """The run's progress from 0 to 1, including this learner's latest steps."""
+        return self._progress_estimate.update(self._channel.progress, self._counters.step)
+
+    @property
+    def run_steps(self) -> int:
+        """The run's length in steps, over all learners; 0 if its budget is in tokens."""
+        run = self._channel.progress
+        return run.budget if run.in_steps else 0
+
+    @property
+    def unmerged_share(self) -> float:
+        """This learner's work that isn't merged yet, as a share of the run's length."""
+        run = self._channel.progress
+        num_unmerged_steps = max(0, self._counters.step - run.settled)
+        return num_unmerged_steps * run.step_share
+
+    def scaled(self, rate: float, beta1: float = 0.9) -> tuple[float, float]:
+        """Apply the run's current scaling to a learning rate and to Adam's beta1."""
+        scaling = self._channel.progress.scaling
+        limited = min(rate, scaling.learning_rate_limit)
+        scaled_rate = scaled_learning_rate(
+            limited, scaling.rate_factor, self._membership.rate_ceiling
+        )
+        return scaled_rate, beta1**scaling.momentum_power
+
+    @property
+    def num_steps(self) -> int:
+        """How many steps this process has taken since it joined."""
+        return self._counters.step
+
+    @property
+    def version(self) -> int:
+        """The sum of the versions of the installed fragments (parts of the model)."""
+        return sum(self._processes.operations.versions)
+
+    @property
+    def loss(self) -> float | None:
+        """The most recent loss, or None if there is none yet."""
+        loss = self._counters.metrics.get("loss")
+        return None if loss is None else float(loss)
+
+    @property
+    def incarnation(self) -> int:
+        """A number that is unique in the run, and increases whenever this learner rejoins."""
+        return self._channel.incarnation
+
+    @property
+    def run_seed(self) -> int:
+        """A seed that is the same at all sites."""
+        return self._membership.seed("data")
+
+    @property
+    def data_seed(self) -> int:
+        """A seed for shuffling your data. It differs between learners and changes on restart."""
+        return self._membership.own_seed(f"{self.name}/{self.incarnation}")
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run itself is over, rather than only this learner's part in it."""
+        return self._channel.has_run_ended
+
+    @property
+    def why_over(self) -> str:
+        """Why `step()` returned False. Empty if it hasn't yet, or if a signal was the cause."""
+        return self._channel.why_over
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether `step()` returned False because the syncer was unreachable for too long."""
+        over = self._channel.over
+        return over is not None and over.code == ALONE
