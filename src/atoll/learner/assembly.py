@@ -3,7 +3,8 @@
 All processes of a site call them together, because some exchange values between the processes.
 They share these arguments:
 
-    ranks    the communication between the site's processes
+    ranks    the communication between the site's processes. `ranks.agreed(f)` runs `f` in every
+             process, and raises JoinError in all if it fails in any
     local    the script's model and optimizers
     run      what the syncer has said: the run's name, its settings (`terms`) and the model's layout
     name     the site's name
@@ -30,6 +31,7 @@ from atoll.learner.agreement import AgreedRun
 from atoll.learner.channel import Channel
 from atoll.learner.data import DataGroup
 from atoll.learner.distributed.one_process import OneProcess
+from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import ShardDescription
 from atoll.learner.distributed.setup import operations_for, saved_versions
@@ -47,7 +49,7 @@ MAX_PROCESS_NAME_LENGTH = 200
 """The protocol's limit on the length of a process name, in characters."""
 
 
-def make_processes(
+def coordinate_processes(
     ranks: Ranks | Alone,
     local: LocalModel,
     run: AgreedRun,
@@ -55,18 +57,55 @@ def make_processes(
     options: SiteOptions,
     plan: Plan | None,
 ) -> OneProcess | Together:
-    """Create the object that copies and installs fragments in this process. On rank 0, also create
-    the driver, and queue its request to join.
+    """Create the object through which the training thread exchanges the model's fragments with the
+    syncer. On rank 0, this includes the *driver*, the thread that talks to the syncer. No thread is
+    started yet.
     """
-    channel = Channel()
+    channel = Channel()  # how the background threads reach the training thread
+    operations = _make_operations(ranks, local, run, name, options, channel)
+    on_disk = saved_versions(ranks, operations)  # empty unless the site has restarted
+    start = kind_of_start(ranks, local, run, operations.model.tensors)  # new or pretrained weights
+
+    driver = None
+    if run.endpoint is not None:  # only rank 0 has the syncer's address
+        process = _process_name(operations.model.device, ranks.size)
+        is_reinforcement = run.terms.job.training == "reinforcement"
+        request = JoinAsked(
+            process,
+            plan,
+            may_use_own=not on_disk,  # whether the script's weights may stand in for a download
+            training=kind_of_training(start, local.optimizers, plan, is_reinforcement),
+            # Starting a site by hand resumes a suspended run. Under `atoll up` it doesn't, because
+            # the site may only be starting late.
+            resumes=not site.is_under_up(),
+        )
+        driver = LearnerDriver(run.endpoint, run.terms, options, operations, channel)
+        driver.newest.update(on_disk)  # so that only the changes since then are downloaded
+        driver.tell(request)
+
+    if isinstance(ranks, Alone):
+        assert driver is not None, "the first process talks to the syncer"
+        return OneProcess(operations, driver)
+    return Together(ranks, operations, channel, driver)
+
+
+def _make_operations(
+    ranks: Ranks | Alone,
+    local: LocalModel,
+    run: AgreedRun,
+    name: str,
+    options: SiteOptions,
+    channel: Channel,
+) -> Operations:
+    """Create the object that copies fragments out of this process's model, and writes merged ones
+    into it. If the site has a checkpoint folder, it also saves its part of the merged model there.
+    """
     folder = None
     if options.checkpoint is not None:
         folder = options.checkpoint / f"{name}.{ranks.rank}.model"
-    operations = operations_for(
-        ranks, run.layout, ranks.agreed(local.weights), channel, run.run_id, folder
-    )
-    # The versions in this site's checkpoint of the model, from before a restart.
-    saved = saved_versions(ranks, operations)
+    weights = ranks.agreed(local.weights)
+    operations = operations_for(ranks, run.layout, weights, channel, run.run_id, folder)
+    # With this, the model can be recovered from the folders alone.
     operations.saved.description = ShardDescription(
         run=run.name,
         run_id=run.run_id,
@@ -76,29 +115,7 @@ def make_processes(
         layout=run.layout.to_dict(),
         files=run.files,
     )
-    start = kind_of_start(ranks, local, run, operations.model.tensors)
-    driver = None
-    if run.endpoint is not None:  # only on rank 0
-        process = _process_name(operations.model.device, ranks.size)
-        is_reinforcement = run.terms.job.training == "reinforcement"
-        training = kind_of_training(start, local.optimizers, plan, is_reinforcement)
-        driver = LearnerDriver(run.endpoint, run.terms, options, operations, channel)
-        driver.newest.update(saved)  # so that only the changes since then are downloaded
-        # Starting a site by hand resumes a suspended run. Under `atoll up` it doesn't, because the
-        # site may only be starting late.
-        driver.tell(
-            JoinAsked(
-                process,
-                plan,
-                may_use_own=not saved,
-                training=training,
-                resumes=not site.is_under_up(),
-            )
-        )
-    if isinstance(ranks, Alone):
-        assert driver is not None, "the first process talks to the syncer"
-        return OneProcess(operations, driver)
-    return Together(ranks, operations, channel, driver)
+    return operations
 
 
 def make_spot_checks(

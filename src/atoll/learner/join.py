@@ -43,9 +43,9 @@ from atoll.core.reasons import SUSPENDED
 from atoll.errors import is_temporary
 from atoll.learner.agreement import AgreedRun, agree_on_run
 from atoll.learner.assembly import (
+    coordinate_processes,
     hook_optimizers,
     make_membership,
-    make_processes,
     make_scaled_steps,
     make_spot_checks,
 )
@@ -158,7 +158,7 @@ def join_with(
     if plan is not None:
         plan = with_optimizers(plan, local.optimizers, run.rate_ceiling)
         _set_deepspeed_accumulation(ranks, local, plan)
-    processes = make_processes(ranks, local, run, name, options, plan)
+    processes = coordinate_processes(ranks, local, run, name, options, plan)
     spot_checks = make_spot_checks(ranks, local, name, processes)
     membership = make_membership(ranks, run, name, options, plan)
     scaled = make_scaled_steps(local, run, processes.channel)
@@ -302,7 +302,7 @@ def endpoint_to(invite: str | Path | Invite, options: SiteOptions, name: str = "
 
 def _claims_of(run: AgreedRun, name: str, local: LocalModel) -> set[object]:
     """What this learner can't share with another in this process: its name and its parameters."""
-    claims: set[object] = {(run.run_id, name), *addresses_of(local.merged().values())}
+    claims: set[object] = {(run.run_id, name), *addresses_of(local.parameters().values())}
     claims.discard(0)  # the address of every empty shard
     return claims
 

@@ -20,11 +20,7 @@ from atoll.learner.distributed.zero import ZeroSteps, ZeroWeights, engine_of
 from atoll.learner.errors import JoinError
 from atoll.learner.run_terms import RunTerms
 from atoll.tensors import Layout
-from atoll.tensors.describe import (
-    canonical_tensors,
-    describe,
-    tensors_of,
-)
+from atoll.tensors.describe import canonical_tensors, describe, tensors_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +39,7 @@ class LocalModel:
         """Return a copy that has the module inside a DeepSpeed engine as its model. If the engine
         trains its own copy of the weights, its optimizer also replaces the given ones.
         """
-        engine = engine_of(self.merged().values())
+        engine = engine_of(self.parameters().values())
         model = self.model
         if type(model).__name__ == "DeepSpeedEngine":
             model = model.module  # type: ignore[assignment,union-attr]
@@ -60,8 +56,8 @@ class LocalModel:
         """The tensors that aren't merged, but have to be the same at every site."""
         return {} if self.model is None or self.params is not None else describe(self.model).frozen
 
-    def merged(self) -> Mapping[str, Tensor]:
-        """The tensors to merge, under the names that the script gave them."""
+    def parameters(self) -> Mapping[str, Tensor]:
+        """`params`, or else all of the model's parameters, under the script's own names."""
         if self.params is not None:
             return self.params
         if self.model is not None:
@@ -90,9 +86,7 @@ class LocalModel:
 def unwrapped(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
 ) -> Sequence[torch.optim.Optimizer]:
-    """Return the optimizers as a sequence, without wrappers such as accelerate's and
-    Lightning's.
-    """
+    """The optimizers as a sequence, without wrappers such as accelerate's and Lightning's."""
     if optimizer is None:
         return ()
     found = []

@@ -25,7 +25,7 @@ def check_setup_and_name(ranks: Ranks | Alone, local: LocalModel, given_name: st
 
 def _check_setup(local: LocalModel, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
-    merged = local.merged()
+    parameters = local.parameters()
     modules = modules_of(local.model)
     if any(type(module).__name__ == "FullyShardedDataParallel" for module in modules):
         raise JoinError(
@@ -34,7 +34,7 @@ def _check_setup(local: LocalModel, name: str, num_processes: int) -> str:
             'Trainer, fsdp_config={"version": 2}'
         )
     if local.engine is None:
-        refuse_unrelated(local.optimizers, merged.values())
+        refuse_unrelated(local.optimizers, parameters.values())
         refuse_fp16(local.optimizers)
         CopySearch(local.optimizers).check_and_wait()
     if not name and num_processes > 1:

@@ -14,6 +14,10 @@ TEXT_BYTES = 400
 """The room for `RankStatus.text`."""
 PROGRESS_BYTES = 4000
 """The room for `RankStatus.progress`: enough for its longest possible JSON."""
+RUNNING, ENDED, FAILED, CRASHED = range(4)
+"""The values of `RankStatus.end`. `FAILED` means that the driver stopped with an error, such as a
+refusal, and `CRASHED` that one of Atoll's threads has raised.
+"""
 
 
 class RankStatus(NamedTuple):
@@ -44,7 +48,7 @@ class RankStatus(NamedTuple):
     progress: bytes = b""
     """A `RunProgress` as JSON."""
     end: int = 0
-    """Whether and how the learner has ended: one of the constants in `together.py`."""
+    """Whether and how the learner has ended: `RUNNING`, `ENDED`, `FAILED` or `CRASHED`."""
     code: str = ""
     """Once the learner has ended: the `Reason.code` that belongs to `text`."""
     text: str = ""

@@ -36,7 +36,7 @@ from atoll.core.reasons import Reason
 from atoll.learner.channel import Channel, Crossed, StepReport
 from atoll.learner.distributed.lifeline import Lifeline
 from atoll.learner.distributed.operations import Operations
-from atoll.learner.distributed.rank_status import RankStatus
+from atoll.learner.distributed.rank_status import CRASHED, ENDED, FAILED, RUNNING, RankStatus
 from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks
 from atoll.learner.distributed.tasks import Operation
 from atoll.learner.driver import LearnerDriver
@@ -48,10 +48,6 @@ PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
 HASTY_STOP_S = 0.1
 """How long to wait for a background thread if the other processes may be gone."""
-RUNNING, ENDED, FAILED, CRASHED = range(4)
-"""The values of `RankStatus.end`. `FAILED` means that the driver stopped with an error, such as a
-refusal, and `CRASHED` that one of Atoll's threads has raised.
-"""
 _PROGRESS = msgspec.json.Decoder(RunProgress)
 
 
