@@ -14,9 +14,7 @@ import logging
 
 from atoll.common.protocol import site
 from atoll.core import events as ev
-from atoll.core.outcomes import (
-    RunEnded,
-)
+from atoll.core.outcomes import RunEnded
 from atoll.learner.counters import Counters
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.together import Together
@@ -53,16 +51,14 @@ class Leaving:
         self._notice, self._spot_checks = notice, spot_checks
 
     def await_initial_model(self) -> None:
-        """If the loop has ended before the initial model is saved, wait: no work can be sent yet."""
+        """Wait until the run's initial model is saved, because no work can be sent until then."""
         channel, processes = self._channel, self._processes
         if not channel.progress.has_begun:
             log.info("%s: waiting until the initial weights are saved (Ctrl-C to skip)", self._name)
         unreachable_s = 0.0  # counted in polls, so that all processes give up together
         while not (channel.progress.has_begun or channel.over or channel.cause):
-            if (
-                processes.must_leave(self._notice.is_given)
-                or unreachable_s > INITIAL_MODEL_OUTAGE_S
-            ):
+            must_leave = processes.must_leave(self._notice.is_given)
+            if must_leave or unreachable_s > INITIAL_MODEL_OUTAGE_S:
                 return
             processes.wait(self._reporter.report(), lambda: False, INITIAL_MODEL_POLL_S)
             unreachable_s = unreachable_s + INITIAL_MODEL_POLL_S if channel.trouble else 0.0

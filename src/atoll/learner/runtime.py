@@ -1,8 +1,8 @@
 """`LearnerRuntime`: the part of a learner that runs in the training loop's thread.
 
 Users see it through `Learner` (`learner.py`), whose docstrings describe the members that both
-classes have. Atoll's own code, such as `Site` and the data loaders, uses the runtime directly. Its
-read-only properties, such as `progress` and `terms`, are in its base class (`run_view.py`).
+classes have. Atoll's own code, such as `Site` and the loaders, uses the runtime directly. Facts
+about the run, such as `progress` and `terms`, come from its base class (`run_view.py`).
 
 The loop calls `step()` after each optimizer step. That moment between two steps is a *boundary*.
 There, `step()` copies the fragments (parts of the model) that are due for a merge, installs merged
@@ -46,12 +46,7 @@ from atoll.common.protocol.limits import MAX_METRICS, metric_name
 from atoll.core import events as ev
 from atoll.core.job import Assignment
 from atoll.core.learner.state import NON_FINITE
-from atoll.core.outcomes import (
-    Crashed,
-    PartDone,
-    SentHome,
-    outcome_of,
-)
+from atoll.core.outcomes import Crashed, PartDone, SentHome, outcome_of
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.received import Received
@@ -156,9 +151,7 @@ class LearnerRuntime(RunView):
             if self._counters.step % PRINT_CHANGES_EVERY == 1 and self._has_driver:
                 self._change_printer.print_new(self._channel.progress, self._reporter.received)
         self._is_in_boundary = True
-        self._processes.cross(
-            self._reporter.report()
-        )  # copies and installs fragments: see `OneProcess`
+        self._processes.cross(self._reporter.report())  # copies and installs fragments
         if self._processes.must_stop:
             self._wait_while_out_of_data()
         self._is_in_boundary = False
@@ -222,9 +215,7 @@ class LearnerRuntime(RunView):
         def is_wait_over() -> bool:
             return not channel.progress.must_stop or not self.should_continue()
 
-        self._processes.rest(
-            self._reporter.report(), is_wait_over
-        )  # like `cross`, but again and again
+        self._processes.rest(self._reporter.report(), is_wait_over)  # repeats `cross` until then
         if not (channel.progress.must_stop or channel.progress.is_over):  # there is more data
             self._reporter.is_out_of_data = False
             if self._counters.last_step_at_s:  # don't count the wait as part of a step
@@ -237,7 +228,7 @@ class LearnerRuntime(RunView):
         """
         is_over = self._channel.progress.is_over or self.has_ended
         if is_over and not self._has_final_model:
-            self._wait_for(lambda: False, math.inf)  # the core gives up if nothing arrives
+            self._wait_for(lambda: False, math.inf)  # the driver gives up if nothing arrives
             self.should_continue()  # called because it installs the final model, or raises
 
     def refresh_with(self, refresh: Callable[[Sequence[str]], None]) -> None:

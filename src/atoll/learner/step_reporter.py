@@ -11,9 +11,7 @@ import math
 from atoll.core.received import Received
 from atoll.learner.channel import StepReport
 from atoll.learner.counters import Counters
-from atoll.learner.data import (
-    SharedSamples,
-)
+from atoll.learner.data import SharedSamples
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.together import Together
 from atoll.learner.leave_signal import LeaveSignal

@@ -10,12 +10,7 @@ import re
 import sys
 
 from atoll.common.protocol import site
-from atoll.core.outcomes import (
-    Crashed,
-    PartDone,
-    Preempted,
-    position_of,
-)
+from atoll.core.outcomes import Crashed, PartDone, Preempted, position_of
 from atoll.learner.channel import Channel
 from atoll.learner.counters import Counters
 from atoll.learner.leave_signal import LeaveSignal
@@ -63,7 +58,7 @@ class SupervisorReports:
         if self._notice.is_given:
             site.report(Preempted())
         elif self._channel.why_over:
-            return  # the driver has stopped the loop, and that is reported elsewhere
+            return  # Atoll has stopped the loop, so it neither finished nor crashed by itself
         elif is_done:
             # A script may catch an error and then exit. So the loop has only certainly finished if
             # the script itself called `close`.

@@ -277,11 +277,10 @@ class Site:
         is_sliced = self._finds_loader and self._runtime.run_progress.part != WHOLE
         self._division_check.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self._dealer.slicer.stepped()
-        self._runtime.note_inputs(
-            self._inputs.received._replace(
-                stream_position=seat.position if seat else 0, sliced=self._dealer.slicer.progress
-            )
+        received = self._inputs.received._replace(
+            stream_position=seat.position if seat else 0, sliced=self._dealer.slicer.progress
         )
+        self._runtime.note_inputs(received)
 
     def _counted_tokens(self) -> int:
         """Return the tokens counted since the last step, and reset the count."""

@@ -21,21 +21,13 @@ from collections.abc import Mapping, Sequence
 from atoll.learner.distributed.devices import wait_for
 from atoll.learner.distributed.division import Portion
 from atoll.learner.distributed.model_access import ModelAccess
-from atoll.learner.distributed.operation_messages import (
-    OperationResult,
-    receive_cut,
-    send_cut,
-)
+from atoll.learner.distributed.operation_messages import OperationResult, receive_cut, send_cut
 from atoll.learner.distributed.portion_files import Encoded, put_together
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import SavedShard
 from atoll.learner.distributed.shard import ModelShard, NotFiniteError
 from atoll.learner.distributed.task_queues import TaskQueues
-from atoll.learner.distributed.tasks import (
-    CutOperation,
-    CutTask,
-    InstallTask,
-)
+from atoll.learner.distributed.tasks import CutOperation, CutTask, InstallTask
 from atoll.tensors.published import Version
 
 

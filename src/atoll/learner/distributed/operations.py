@@ -38,11 +38,7 @@ from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import SavedShard
 from atoll.learner.distributed.shard import ModelShard
 from atoll.learner.distributed.task_queues import TaskQueues
-from atoll.learner.distributed.tasks import (
-    CutTask,
-    InstallTask,
-    Operation,
-)
+from atoll.learner.distributed.tasks import CutTask, InstallTask, Operation
 from atoll.threads import new_thread
 
 POLL_S = 0.5

@@ -16,10 +16,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from atoll.learner.distributed.tasks import (
-    Operation,
-    Task,
-)
+from atoll.learner.distributed.tasks import Operation, Task
 
 
 class TaskQueues:

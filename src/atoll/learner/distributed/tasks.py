@@ -17,10 +17,7 @@ from torch import Event
 
 from atoll.core.ids import PseudoGradientId
 from atoll.learner.distributed.buffer_pool import FragmentBuffer
-from atoll.learner.distributed.operation_messages import (
-    CutHeader,
-    InstallHeader,
-)
+from atoll.learner.distributed.operation_messages import CutHeader, InstallHeader
 from atoll.tensors.published import TileUpdate, Update
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile
