@@ -2,7 +2,7 @@
 
 Users see it through `Learner` (`learner.py`), whose docstrings describe the members that both
 classes have. Atoll's own code, such as `Site` and the loaders, uses the runtime directly. Facts
-about the run, such as `progress` and `terms`, come from its base class (`run_view.py`).
+about the run, such as `progress` and `terms`, come from its base class (`learner_facts.py`).
 
 The loop calls `step()` after each optimizer step. That moment between two steps is a *boundary*.
 There, `step()` copies the fragments (parts of the model) that are due for a merge, installs merged
@@ -57,10 +57,10 @@ from atoll.learner.device_scalars import Scalar, one_number
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.together import Together
 from atoll.learner.errors import DriverDiedError, LearnerOverError, TrainingOver
+from atoll.learner.learner_facts import LearnerFacts
 from atoll.learner.leave_signal import LeaveSignal
 from atoll.learner.leaving import GOODBYE_S, Leaving
 from atoll.learner.membership import Membership
-from atoll.learner.run_view import RunView
 from atoll.learner.spot_checks import SpotChecks
 from atoll.learner.step_reporter import StepReporter
 from atoll.learner.supervisor_reports import SupervisorReports
@@ -81,7 +81,7 @@ class Removable(Protocol):
         """Remove the hook."""
 
 
-class LearnerRuntime(RunView):
+class LearnerRuntime(LearnerFacts):
     """Counts the steps, exchanges fragments between steps, and leaves the run in an orderly way."""
 
     def __init__(

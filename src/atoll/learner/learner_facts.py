@@ -1,4 +1,4 @@
-"""`RunView`: what a learner can say about itself and its run, without waiting for anything.
+"""`LearnerFacts`: what a learner can say about itself and its run, without waiting for anything.
 
 It is the base class of `LearnerRuntime` (`runtime.py`), which adds everything that acts. The
 answers come from three places:
@@ -20,8 +20,8 @@ from atoll.learner.membership import Membership
 from atoll.learner.run_terms import RunTerms
 
 
-class RunView:
-    """A learner's view of its run. `Learner` documents the members that both classes have."""
+class LearnerFacts:
+    """Read-only facts. `Learner` documents the members that both classes have."""
 
     def __init__(self, processes: OneProcess | Together, membership: Membership):
         self._processes = processes
