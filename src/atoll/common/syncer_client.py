@@ -154,7 +154,7 @@ def _send_command(invite: Invite, path: str, action: str, body: bytes = b"") -> 
 
 def tell_evaluation(invite: Invite, loss: float) -> None:
     """Show the merged model's held-out loss on the dashboard, unless the syncer is down."""
-    ask_syncer(invite, "POST", f"{ROOT}/{invite.run}/{EVALUATION}?loss={loss}")
+    ask_syncer(invite, "POST", f"{ROOT}/{invite.run}/{EVALUATION}?loss={quote(str(loss))}")
 
 
 def announce_final_loss(invite: Invite, site: str) -> None:

@@ -156,12 +156,12 @@ class LogSearch:
             time.sleep(LINGER_S)  # don't begin a download from a syncer that is about to exit
             if not watcher.poll().answers:
                 raise EngineError("it has exited, because the run is over")
-        self.result.was_read = True
         with suppress(UnreachableError):
             self.result.past = history_of(watcher)
         has_model = poll.status["phase"] not in ("starting", INITIAL)
         if has_model:
             self.result.parameters = from_syncer(watcher.invite, self.fp32)
+        self.result.was_read = True  # last: without parameters, it lets `down` delete the run
 
     def _await_answer(self, watcher: Watcher, engine: Engine) -> Poll:
         """Poll until the syncer answers. Raises EngineError if it exits, or stays silent."""

@@ -78,7 +78,10 @@ class FollowedRun:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the run is over. If so, the model holds the final version."""
+        """Whether the run is over and its final version is downloaded.
+
+        After `refresh`, the model then holds that version. In a loop, the next iteration loads it.
+        """
         return self._poller.has_final_version
 
     def close(self) -> None:
