@@ -24,8 +24,9 @@ from atoll.common.links.rate_limit import RateLimit
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import PROTOCOL, PROTOCOL_HEADER
 from atoll.common.protocol.invite import invite_to
-from atoll.syncer.api import accept
+from atoll.syncer.api import accept, new_connections
 from atoll.syncer.api.http_limits import RequestLog
+from atoll.syncer.api.new_connections import NewConnections
 from syncer.client import (
     ROOT,
     RUN,
@@ -67,7 +68,7 @@ def test_incomplete_request_is_closed_but_learners_stay(
 def test_new_connections_per_address_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accept, "MAX_NEW", 3)
+    monkeypatch.setattr(new_connections, "MAX_NEW", 3)
     with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as stack:
         port = service.address.port
 
@@ -87,69 +88,74 @@ def test_strangers_leave_enough_descriptors_for_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (40, 40))
-    new = accept.Connections()
+    new = NewConnections()
     held = [host for _ in range(20) for host in "abcd" if new.try_add(Mock(), host)]
     assert len(held) == 20 and held.count("d") == 5
     assert new.try_add(Mock(), "a site's")
 
 
 @pytest.fixture
-def connections(monkeypatch: pytest.MonkeyPatch) -> accept.Connections:
+def connections(monkeypatch: pytest.MonkeyPatch) -> NewConnections:
     """Those of a process with plenty of file descriptors."""
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1 << 20, 1 << 20))
-    return accept.Connections()
+    return NewConnections()
 
 
-def flood(connections: accept.Connections, hosts: list[str]) -> int:
+def flood(connections: NewConnections, hosts: list[str]) -> int:
     """Open 300 connections from one address after the other. Returns how many were accepted."""
     return sum(connections.try_add(Mock(), host) for host in hosts for _ in range(300))
 
 
-def show_pass(connections: accept.Connections, host: str) -> None:
+def show_pass(connections: NewConnections, host: str) -> None:
     protocol = Mock()
     assert connections.try_add(protocol, host)
     connections.admit(protocol)
 
 
 def test_many_addresses_do_not_multiply_the_connections_of_strangers(
-    connections: accept.Connections,
+    connections: NewConnections,
 ) -> None:
     hosts = [f"stranger {number}" for number in range(100)]
-    assert flood(connections, hosts) <= accept.MAX_NEW_FOR_STRANGERS + 100 * accept.FEW_NEW
+    assert (
+        flood(connections, hosts)
+        <= new_connections.MAX_NEW_FOR_STRANGERS + 100 * new_connections.FEW_NEW
+    )
 
 
-def test_addresses_with_a_pass_share_a_limit_too(connections: accept.Connections) -> None:
+def test_addresses_with_a_pass_share_a_limit_too(connections: NewConnections) -> None:
     hosts = [f"guest {number}" for number in range(100)]
     for host in hosts:
         show_pass(connections, host)
-    assert flood(connections, hosts) <= accept.MAX_NEW_IN_ALL + 100 * accept.FEW_NEW
+    assert (
+        flood(connections, hosts) <= new_connections.MAX_NEW_IN_ALL + 100 * new_connections.FEW_NEW
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: accept.Connections) -> None:
+def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: NewConnections) -> None:
     flood(connections, [f"stranger {number}" for number in range(500)])
     assert connections.try_add(Mock(), "site"), "it first checks that the port is open"
     show_pass(connections, "site")
-    assert flood(connections, ["site"]) > accept.FEW_NEW
-    assert flood(connections, ["another stranger"]) == accept.MIN_NEW_PER_STRANGER
+    assert flood(connections, ["site"]) > new_connections.FEW_NEW
+    assert flood(connections, ["another stranger"]) == new_connections.MIN_NEW_PER_STRANGER
 
 
 def test_only_the_newest_addresses_with_a_pass_are_remembered(
-    connections: accept.Connections, monkeypatch: pytest.MonkeyPatch
+    connections: NewConnections, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accept, "MAX_KNOWN_HOSTS", 1)
+    monkeypatch.setattr(new_connections, "MAX_KNOWN_HOSTS", 1)
     show_pass(connections, "old")
     show_pass(connections, "new")
-    assert flood(connections, ["new"]) == accept.MAX_NEW
-    assert flood(connections, ["old"]) == accept.FEW_NEW
+    assert flood(connections, ["new"]) == new_connections.MAX_NEW
+    assert flood(connections, ["old"]) == new_connections.FEW_NEW
 
 
 def test_waiting_out_the_deadline_does_not_count_as_a_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(accept, "MAX_NEW_FOR_STRANGERS", 1)
-    monkeypatch.setattr(accept, "MIN_NEW_PER_STRANGER", 1)
+    monkeypatch.setattr(new_connections, "MAX_NEW_FOR_STRANGERS", 1)
+    monkeypatch.setattr(new_connections, "MIN_NEW_PER_STRANGER", 1)
     monkeypatch.setattr(accept, "HEAD_S", 0.01)
     with serving(tmp_path, settings_of(), new=True) as service:
         address = ("127.0.0.1", service.address.port)

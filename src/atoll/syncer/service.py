@@ -264,7 +264,7 @@ class SyncerService:
         self.driver.on_phase = self._board.save
         self._reception = Reception(self.driver)
         self._transfers = TransferDesk(self._reception)
-        self._tile_gate = TileGate(self._reception, options.secret, self._connections)
+        self._tile_gate = TileGate(self._reception, options.secret, self._connections.new)
         context.control.start()
         if run is not None:
             self.driver.resume_now(run).result()
@@ -310,7 +310,7 @@ class SyncerService:
         context = self.driver.context
         tls = self.options.tls
         authorize: Any = guard(
-            self.options.secret, context, self._connections, is_local=tls is None
+            self.options.secret, context, self._connections.new, is_local=tls is None
         )
         app = web.Application(middlewares=[authorize])
         app.add_routes(ControlSocket(self._reception).routes(run_url))

@@ -26,7 +26,7 @@ from atoll.common.protocol.tls import (
     write_credentials,
 )
 from atoll.syncer import allowance
-from atoll.syncer.api import accept
+from atoll.syncer.api import accept, new_connections
 from atoll.syncer.merger import server
 from atoll.syncer.service import SyncerService
 from syncer.client import (
@@ -157,7 +157,7 @@ def test_refused_connections_count_against_their_address(
 ) -> None:
     """Otherwise a stranger, or a guest over its limit, could make any number of handshakes."""
     with monkeypatch.context() as patch:
-        patch.setattr(accept, "MAX_NEW", 3)
+        patch.setattr(new_connections, "MAX_NEW", 3)
         patch.setattr(accept, "HEAD_S", 600.0)
         patch.setattr(allowance, "LONGEST_WAIT_S", -1.0)
         http = stack.enter_context(closing(Http(client.port, name="guest")))

@@ -23,9 +23,9 @@ from atoll.common.protocol.passes import ANYBODY, Pass, Role, Secret, issue
 from atoll.common.store import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import Allowance
-from atoll.syncer.api.accept import Connections
 from atoll.syncer.api.commands import Call, Command, PassChecks, Result, pass_in, price_of
 from atoll.syncer.api.http_limits import HEAD_BYTES, MeteredHandler
+from atoll.syncer.api.new_connections import NewConnections
 from atoll.syncer.context import Context
 
 HEALTH = "/healthz"
@@ -80,7 +80,9 @@ def _refusal(checks: PassChecks, error: Refusal) -> web.Response:
     return response
 
 
-def guard(secret: Secret, context: Context, connections: Connections, is_local: bool) -> Middleware:
+def guard(
+    secret: Secret, context: Context, connections: NewConnections, is_local: bool
+) -> Middleware:
     """Make the middleware that checks each request, and turns a Refusal into a response.
 
     With `is_local`, only this machine can reach the syncer, so the dashboard needs no pass.
@@ -89,8 +91,8 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
     observer_pass = issue(secret, ANYBODY, Role.OBSERVER)  # for requests that need no pass
 
     async def check(request: web.Request) -> None:
-        """Check the request's pass. Then lift the limits that `accept.py` puts on an
-        unauthenticated connection: its deadline, and the quota of bytes that are parsed.
+        """Check the request's pass. Then lift the limits on an unauthenticated
+        connection: its deadline, and the quota of bytes that are parsed.
         """
         pass_ = pass_in(request.headers.get("Authorization", ""), secret)
         match = request.match_info

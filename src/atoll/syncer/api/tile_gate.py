@@ -28,8 +28,8 @@ from atoll.common.protocol.passes import Pass, Secret
 from atoll.common.store.log.chain import FOLDED, ROUNDED
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S
-from atoll.syncer.api.accept import Connections
 from atoll.syncer.api.commands import PassChecks, pass_in
+from atoll.syncer.api.new_connections import NewConnections
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.api.transfer_targets import (
     TransferTargets,
@@ -61,7 +61,7 @@ The kind is empty for a stored tile, "spare" for a parity file, or one of `_COMP
 class TileGate:
     """Implements `GateCalls`, the calls that a merger's server makes to the syncer."""
 
-    def __init__(self, reception: Reception, secret: Secret, connections: Connections) -> None:
+    def __init__(self, reception: Reception, secret: Secret, connections: NewConnections) -> None:
         self._reception = reception
         self._secret = secret
         self._connections = connections
