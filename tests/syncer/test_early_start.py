@@ -15,7 +15,7 @@ from atoll.common.store.log.reader import blobs_of
 from atoll.common.syncer_client import ask_to_stop
 from atoll.core.states import INITIAL
 from atoll.learner.errors import LearnerOverError
-from atoll.syncer.api.transfers import TransferDesk
+from atoll.syncer.api.commits import CommitHandler
 from atoll.syncer.service import SyncerService
 from atoll.tensors.tiles import TILE_NUMEL
 from syncer.client import RUN, operators_invite, serving
@@ -26,13 +26,13 @@ from syncer.merger.counting import FIRST, LIMIT_S, STEP, Counter
 @pytest.fixture
 def may_save(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     """No fragment of version 0 is saved until this is set."""
-    event, save = threading.Event(), TransferDesk._log_initial
+    event, save = threading.Event(), CommitHandler._log_initial
 
-    def held_back(desk: TransferDesk, fragment: int, stored: Stored) -> bool:
+    def held_back(handler: CommitHandler, fragment: int, stored: Stored) -> bool:
         event.wait(LIMIT_S)
-        return save(desk, fragment, stored)
+        return save(handler, fragment, stored)
 
-    monkeypatch.setattr(TransferDesk, "_log_initial", held_back)
+    monkeypatch.setattr(CommitHandler, "_log_initial", held_back)
     monkeypatch.setattr("atoll.core.learner.start.WAIT_S", 0.2)
     return event
 

@@ -41,13 +41,13 @@ from atoll.core.states import INITIAL, TRAINING
 from atoll.syncer import Refusal, SyncerError
 from atoll.syncer.api.accept import Connections, listen
 from atoll.syncer.api.authorize import guard, route
+from atoll.syncer.api.commits import CommitHandler
 from atoll.syncer.api.control_socket import ControlSocket
 from atoll.syncer.api.handlers import Handlers
 from atoll.syncer.api.http_limits import IDLE_S, MeteredHandler, RequestLog
 from atoll.syncer.api.mailbox import SyncerMailbox
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.api.tile_gate import TileGate
-from atoll.syncer.api.transfers import TransferDesk
 from atoll.syncer.bill import Bill
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.driver import SyncerDriver
@@ -122,7 +122,7 @@ class SyncerService:
     """Earlier statuses, for the dashboard's charts."""
     _reception: Reception
     """Checks learners' control messages, and passes them to the driver."""
-    _transfers: TransferDesk
+    _transfers: CommitHandler
     """Completes uploads, and begins downloads."""
     _tile_gate: TileGate
     """Decides for the mergers whether to serve a request for a tile (a chunk of a tensor)."""
@@ -263,7 +263,7 @@ class SyncerService:
         self._board = StatusBoard(self.driver, self.bill, last_status.get("wall_times", {}))
         self.driver.on_phase = self._board.save
         self._reception = Reception(self.driver)
-        self._transfers = TransferDesk(self._reception)
+        self._transfers = CommitHandler(self._reception)
         self._tile_gate = TileGate(self._reception, options.secret, self._connections.new)
         context.control.start()
         if run is not None:

@@ -1,8 +1,8 @@
 """The syncer's API. Clients reach it over HTTP, a control WebSocket, or files in a bucket.
 
     over the network   accept.py ─► authorize.py ─┬─► control_socket.py ─► reception.py
-                                                  └─► handlers.py, transfers.py
-    through a bucket   mailbox.py ────────────────────► reception.py, handlers.py, transfers.py
+                                                  └─► handlers.py, commits.py
+    through a bucket   mailbox.py ────────────────────► reception.py, handlers.py, commits.py
     a merger's tiles   tile_gate.py
 
 `handlers.py` includes the endpoints of `model_handlers.py`.

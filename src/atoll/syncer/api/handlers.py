@@ -2,7 +2,7 @@
 
 A handler gets a `Call` whose *pass* (the access credential in an invite) has been checked. It
 returns a `Result`, or raises `Refusal(HTTP status, code, sentence)`. A *guest* is an untrusted
-learner. The endpoints for the model are in `model_handlers.py` and `transfers.py`.
+learner. The endpoints for the model are in `model_handlers.py` and `commits.py`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
-"""The API endpoints through which learners send and get the run's layout and model files.
+"""The API endpoints through which learners get the run's layout and files, or send theirs.
 
 The *layout* says how the model is split into fragments. The first trusted learner's layout and
 model files (config, tokenizer) become the run's, and later learners' are compared with them. A
 guest (an untrusted learner) never defines the model: it has to wait for a trusted site.
 
 Both can be large, so they are parsed on a worker thread, and only a few at a time.
+
+A download of weights also begins here: `get_chain` lists the files of a fragment's newest version.
+The learner then fetches these files from the mergers or the bucket.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import msgspec
 
 from atoll.common.protocol import WireError
 from atoll.common.protocol.constants import (
+    FRAGMENT,
     LAYOUT,
     LAYOUT_BYTES,
     MODEL_FILES,
@@ -30,6 +34,7 @@ from atoll.core.troubles import ANOTHER_MODEL
 from atoll.syncer import Refusal
 from atoll.syncer.api.commands import Call, Command, Result
 from atoll.syncer.api.reception import Reception
+from atoll.syncer.api.transfer_targets import NUMBER, TransferTargets
 from atoll.syncer.capacity import layout_refusal
 from atoll.syncer.model_files import SavedFiles
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
@@ -84,7 +89,7 @@ class _LargeBodyLimits:
 
 
 class ModelHandlers:
-    """The handlers for the layout and the model files. `files` are the run's saved model files."""
+    """The handlers of these endpoints. `files` are the run's saved model files."""
 
     def __init__(self, reception: Reception, files: SavedFiles) -> None:
         self._driver = reception.driver
@@ -95,6 +100,7 @@ class ModelHandlers:
         self._on_control_thread = self._context.control.answer
         """Runs a function on the thread that makes the syncer's decisions."""
         self._files = files
+        self._targets = TransferTargets(reception)
         self._layout_lock = threading.Lock()
         """Makes sure that only one of several concurrent layouts becomes the run's."""
         self._large_bodies = _LargeBodyLimits()
@@ -106,6 +112,7 @@ class ModelHandlers:
             Command("PUT", f"{root}/{LAYOUT}", self.put_layout),
             Command("GET", f"{root}/{MODEL_FILES}", self.get_model_files),
             Command("PUT", f"{root}/{MODEL_FILES}", self.put_model_files),
+            Command("GET", f"{root}/{FRAGMENT}", self.get_chain),
         ]
 
     # ------------------------------------------------------------ layout
@@ -184,6 +191,23 @@ class ModelHandlers:
                 507, "disk", f"can't save the model's files: {error}", retry_s=5
             ) from error
         return Result(201 if is_new else 200)
+
+    # ------------------------------------------------------------ versions
+
+    async def get_chain(self, call: Call) -> Result:
+        """List the files of a fragment's newest version, for a reader that has version `?base=`.
+        A base of -1 means that it has none.
+        """
+        fragment, base = call.match["fragment"], call.query.get("base", "-1")
+        if base != "-1" and not NUMBER.match(base):
+            raise Refusal(422, "malformed", f"base {base[:40]!r} is not a version")
+        chain = self._targets.newest_files(self._targets.parse_fragment(fragment))
+        if int(base) > chain.version:
+            text = f"version {base} was never published; the newest is {chain.version}"
+            raise Refusal(409, "unknown_base", f"{text}: drop the base and ask for a full copy")
+        return Result(body=msgspec.json.encode(chain.for_reader(int(base))))
+
+    # ------------------------------------------------------------ large bodies
 
     async def _process_large_body(
         self, call: Call, limit_bytes: int, process: Callable[[bytes], bool]

@@ -6,7 +6,7 @@ An upload is one fragment of a learner's pseudo-gradient, or of version 0 (the i
     initial/3                       fragment 3 of version 0
 
 A learner gets a new *incarnation* each time it joins, and its *pass* is the access credential in
-its invite. Each tile of an upload (`tile_gate.py`) and its final commit (`transfers.py`) are
+its invite. Each tile of an upload (`tile_gate.py`) and its final commit (`commits.py`) are
 resolved here, so an upload that can't be used is refused at its first tile.
 
 The *core* is the state machine that makes the syncer's decisions, and `open_run().state` is its

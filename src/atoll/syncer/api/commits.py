@@ -1,13 +1,14 @@
-"""The endpoints that complete an upload of tensors, and begin a download.
+"""The endpoint that completes an upload of tensors: the *commit*.
 
-A fragment travels as *tiles*, chunks of a few MB, between a learner and the mergers or a bucket.
-The bytes never pass through here, and `tile_gate.py` authorizes the requests for single tiles.
+An upload is one fragment of a pseudo-gradient, or of version 0 (the initial weights). It travels as
+*tiles*, chunks of a few MB, from a learner to the mergers or a bucket. The bytes never pass through
+here, and `tile_gate.py` authorizes the requests for single tiles.
 
-**An upload** is a pseudo-gradient, or version 0 (the initial weights), of one fragment. The learner
-sends all tiles, and then a *commit* with their digests. `commit` has the mergers check what has
-arrived, and lists any missing tiles. An empty response means that the core has the pseudo-gradient,
-or that version 0 is in the log. The *core* is the syncer's state machine, and the *log* its durable
-record. What a commit does depends on the state of the upload's `Reserved` entry:
+After the last tile, the learner sends a commit with the tiles' digests. The mergers check what has
+arrived, and the response lists any missing tiles. An empty response means that the *core* (the
+syncer's state machine) has the pseudo-gradient, or that version 0 is in the run's durable *log*.
+
+What a commit does depends on the state of the upload's `Reserved` entry:
 
     state       how to tell             a commit                          next state
     receiving   none of the below       starts `_check`                   checking
@@ -19,8 +20,6 @@ record. What a commit does depends on the state of the upload's `Reserved` entry
 A pseudo-gradient is *sealed* while it waits for its merge. In the last two states, its reservation
 has been dropped, and its *fate* says why: merged, or the reason for the rejection. Version 0 is
 dropped right after its check, and `sealed` then decides about its files (`_commit_initial`).
-
-**A download** begins with `chain`, which lists the files that make up the newest version.
 
 Everything here runs on the control thread, except for `_log_initial`.
 """
@@ -35,7 +34,6 @@ import msgspec
 
 from atoll.common.protocol.constants import (
     COMMIT,
-    FRAGMENT,
     INITIAL,
     PSEUDO_GRADIENT,
     Commit,
@@ -55,7 +53,6 @@ from atoll.syncer import Refusal, unavailable_error
 from atoll.syncer.api.commands import Call, Command, Result
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.api.transfer_targets import (
-    NUMBER,
     TransferTargets,
     UploadTarget,
     rejection_error,
@@ -77,10 +74,8 @@ READING_S = 10.0
 """How long a commit waits for the mergers to read a bucket. After that, the learner asks again."""
 
 
-class TransferDesk:
-    """Handles commits, and requests for a version's files. Its methods raise Refusal. A *pass* is
-    the access credential in the sender's invite.
-    """
+class CommitHandler:
+    """Handles commits. Its methods raise Refusal. `pass_` is always the sender's credential."""
 
     def __init__(self, reception: Reception) -> None:
         self._reception = reception
@@ -88,7 +83,6 @@ class TransferDesk:
         self._driver = reception.driver
         """Has the run with its core, the reservations of uploads, and the mergers."""
         self._context = reception.driver.context
-        """The syncer's settings, log and worker threads."""
         self._control = self._context.control
         """The event loop on which the core runs. `answer` queues a call, and awaits its result."""
         self._targets = TransferTargets(reception)
@@ -96,19 +90,14 @@ class TransferDesk:
         """Held while version 0 of a fragment is logged, because the first complete one wins."""
 
     def commands(self, root: str) -> list[Command]:
-        """The endpoints that the syncer serves itself: `chain` and `commit`. Mergers serve the
-        tiles.
-        """
+        """The endpoints, below the run's path `root`."""
 
         async def commit(call: Call) -> Result:
             committed = await self.commit(call)
             return Result(body=msgspec.json.encode(committed))
 
         paths = (f"{root}/{upload}/{COMMIT}" for upload in (PSEUDO_GRADIENT, INITIAL))
-        commits = (Command("POST", path, commit) for path in paths)
-        return [Command("GET", f"{root}/{FRAGMENT}", self.chain), *commits]
-
-    # ------------------------------------------------------------ commits
+        return [Command("POST", path, commit) for path in paths]
 
     async def commit(self, call: Call) -> Committed:
         """Complete an upload after the learner has sent all its tiles.
@@ -258,21 +247,6 @@ class TransferDesk:
             chains = chains | {fragment: Chain(stored)}
             run_log.wait_for(self._driver.log_initial_now(chains, fragment))
             return True
-
-    # ------------------------------------------------------------ versions
-
-    async def chain(self, call: Call) -> Result:
-        """List the files of a fragment's newest version, for a reader that has version `?base=`.
-        A base of -1 means that it has none.
-        """
-        fragment, base = call.match["fragment"], call.query.get("base", "-1")
-        if base != "-1" and not NUMBER.match(base):
-            raise Refusal(422, "malformed", f"base {base[:40]!r} is not a version")
-        chain = self._targets.newest_files(self._targets.parse_fragment(fragment))
-        if int(base) > chain.version:
-            text = f"version {base} was never published; the newest is {chain.version}"
-            raise Refusal(409, "unknown_base", f"{text}: drop the base and ask for a full copy")
-        return Result(body=msgspec.json.encode(chain.for_reader(int(base))))
 
 
 def _pseudo_gradient_in(body: Commit, target: UploadTarget) -> PseudoGradient:
