@@ -33,7 +33,8 @@ from atoll.common.store.interface import ANY, Body
 from atoll.common.syncer_client import fetch_status
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.simulator.blobs import MemoryBlobs
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, SyncerSettings
 
 NUM_LEARNERS = 3

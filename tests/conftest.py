@@ -63,7 +63,7 @@ def default_signals() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     """A syncer in this process looks at its limits and its status five times as often."""
-    monkeypatch.setattr("atoll.syncer.service.SWEEP_S", 0.2)
+    monkeypatch.setattr("atoll.syncer.monitor.SWEEP_S", 0.2)
 
 
 @pytest.fixture

@@ -21,7 +21,8 @@ from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.syncer import log_thread
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from cli.served import atoll, command, served
 from syncer.client import RUN, SECRET, settings_of, until
 

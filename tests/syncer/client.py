@@ -34,7 +34,8 @@ from atoll.core.messages import Fate, FragmentNews, LearnerReport, News
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import TRAINING
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings
 from atoll.tensors import Layout, TensorSpec, published
 from atoll.tensors.settings import MergeSettings, OuterSettings

@@ -17,7 +17,7 @@ from atoll.common.protocol.invite import read_secret
 from atoll.common.protocol.tls import server_context
 from atoll.demo.chaos.orders import DiskOnOrders
 from atoll.syncer.main import MISTAKE, SyncerProcess
-from atoll.syncer.service import SyncerOptions
+from atoll.syncer.options import SyncerOptions
 from atoll.syncer.settings import settings_from
 
 

@@ -75,7 +75,7 @@ def test_cost_and_hours_survive_without_the_history_and_the_status(
     with serving(root, settings, new=True) as service:
         client = begun(service.address.port)
         client.download(0)
-        until(lambda: service.bill.cost, "the bill for the download")
+        until(lambda: service.monitor.bill.cost, "the bill for the download")
         before = client.http.status()
         until(lambda: service.driver.context.log.last_entry.entry > before["entry"] + 1, "the log")
         shutil.copytree(root, tmp_path / "killed", ignore=shutil.ignore_patterns(".new"))
@@ -83,7 +83,7 @@ def test_cost_and_hours_survive_without_the_history_and_the_status(
     root = root if ending == "a stop" else tmp_path / "killed"
     shutil.rmtree(root / RUN / "doc")
     with serving(root, settings) as service:
-        assert service.bill.cost == pytest.approx(before["cost"]) and before["cost"] > 0
+        assert service.monitor.bill.cost == pytest.approx(before["cost"]) and before["cost"] > 0
         assert service.driver.times["training"] == before["times"]["training"]
 
 
@@ -91,7 +91,7 @@ def test_syncer_stops_if_it_can_no_longer_enforce_its_limits(tmp_path: Path) -> 
     with (
         pytest.raises(ZeroDivisionError),
         serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.1), new=True) as service,
-        mock.patch.object(service.bill, "over_limit", side_effect=ZeroDivisionError),
+        mock.patch.object(service.monitor.bill, "over_limit", side_effect=ZeroDivisionError),
     ):
         assert service.wait(5)
 
@@ -101,7 +101,7 @@ def test_limits_hold_after_an_error_in_the_dashboards_history(
 ) -> None:
     with serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.5), new=True) as service:
         client = begun(service.address.port)
-        with mock.patch.object(service.history, "add", side_effect=ZeroDivisionError):
+        with mock.patch.object(service.monitor.history, "add", side_effect=ZeroDivisionError):
             until(lambda: "ZeroDivisionError" in caplog.text, "that the error is logged")
         service.driver.times["training"] -= 3600
         until(lambda: service.driver.phase != "training", "that the run is ending")

@@ -189,7 +189,7 @@ def test_max_hours_ends_a_run_but_a_clock_that_jumps_does_not(
         until(lambda: "training" in driver.times, "that it trains")
         tomorrow_s = time.time() + 86_400
         monkeypatch.setattr(time, "time", lambda: tomorrow_s)
-        assert service.bill.over_limit() == ""
+        assert service.monitor.bill.over_limit() == ""
         driver.times["training"] -= 3600
         assert client.await_phase(ENDED).why == "it reached max_hours = 1"
         client.leave()

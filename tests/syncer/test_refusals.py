@@ -24,7 +24,8 @@ from atoll.common.protocol.sanitize import model_files_in
 from atoll.common.store.log.chain import tile_digest
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import LearnerReport, News
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.tensors import Layout, TensorSpec
 from syncer.client import (
     LANE,

@@ -18,7 +18,8 @@ from atoll.common.store.log import RunExists, RunNotFound, documents
 from atoll.core.messages import FragmentNews, News
 from atoll.core.states import TRAINING
 from atoll.syncer import SyncerError
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import SyncerSettings, settings_from
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import MergeSettings, OuterSettings

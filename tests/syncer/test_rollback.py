@@ -18,7 +18,8 @@ from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.common.store.log.rollback import roll_back
 from atoll.common.store.log.snapshots import read_snapshot, snapshot_name
 from atoll.common.store.log.versions import stored_model
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from syncer.client import (
     RUN,
     SECRET,

@@ -44,7 +44,8 @@ from atoll.learner.first_contact import FirstContact
 from atoll.syncer import log_thread
 from atoll.syncer.model_files import SavedFiles, load_model_files
 from atoll.syncer.open_run import OpenRun
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import settings_from
 from faulty_disk import Faults, FaultyDisk
 from syncer.client import (

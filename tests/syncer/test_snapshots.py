@@ -34,7 +34,8 @@ from atoll.launcher.model.sources import from_store, from_syncer
 from atoll.learner.follower import follow_run
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.snapshots import SNAPSHOT_DELETED
 from atoll.tensors import Layout, TensorSpec

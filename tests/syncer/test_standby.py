@@ -13,7 +13,8 @@ from atoll.common.store.log.entries import Stopped, entry_name
 from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.common.store.log.snapshots import Snapshot, write_snapshot
 from atoll.common.store.log.writer import Writer, begin_run, take_over
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.standby import EXIT, TAKE_OVER, WAIT, OwnerWatch
 from syncer.client import RUN, SECRET, Http, serving, settings_of, until
 

@@ -207,7 +207,7 @@ def answers(http: Http) -> bool:
 def test_closed_idle_connection_is_reopened_silently(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("atoll.syncer.service.IDLE_S", 0.3)
+    monkeypatch.setattr("atoll.syncer.api.server.IDLE_S", 0.3)
     with serving(tmp_path, settings_of(), new=True) as service:
         address = Address("127.0.0.1", service.address.port)
         bulk = BulkConnection(endpoint_of(invite_to(RUN, (address,), "", SECRET)), RateLimit())
@@ -366,7 +366,7 @@ def test_endless_input_is_not_parsed(
     start: bytes,
     endless: bytes,
 ) -> None:
-    monkeypatch.setattr("atoll.syncer.service.GOODBYE_S", 0.2)  # the flood's request never ends
+    monkeypatch.setattr("atoll.syncer.api.server.GOODBYE_S", 0.2)  # the flood's request never ends
     parsed, parse = [], web.RequestHandler.data_received
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)

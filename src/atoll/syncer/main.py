@@ -54,7 +54,8 @@ from atoll.errors import is_temporary
 from atoll.syncer import SyncerError
 from atoll.syncer.api.accept import listen
 from atoll.syncer.merger import MergerLost
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import EXIT, POLL_S, TAKE_OVER, WAIT, OwnerWatch, StandbyDecision
 from atoll.threads import exit_on_crash, new_thread
@@ -233,7 +234,7 @@ class SyncerProcess:
                 break
         service.wait(self.linger_s)  # so that an open dashboard can show the end
         until_s = time.monotonic() + LAST_EVALUATION_S
-        while service.history.final_losses.is_waiting and time.monotonic() < until_s:
+        while service.monitor.history.final_losses.is_waiting and time.monotonic() < until_s:
             if service.wait(self.linger_s):
                 break
 

@@ -341,7 +341,7 @@ def test_processes_of_a_guest_are_limited(tmp_path: Path, monkeypatch: pytest.Mo
         for token in range(8):
             post(blobs, guest, Letter(), token=str(token))
         until(lambda: not blobs.names(IN), "that they are read")
-        assert len(service._mailbox.senders) == 3
+        assert len(service._api._mailbox.senders) == 3
 
 
 def test_slow_commands_do_not_block_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

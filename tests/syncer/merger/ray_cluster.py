@@ -23,7 +23,7 @@ from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.common.store.log.versions import stored_model
 from atoll.syncer.main import STOPPED, SyncerProcess
 from atoll.syncer.merger.pool import MergerPool
-from atoll.syncer.service import SyncerOptions
+from atoll.syncer.options import SyncerOptions
 from syncer.client import RUN, SECRET, until
 from syncer.merger import counting
 

@@ -17,7 +17,8 @@ from atoll.launcher.config.ports import free_port
 from atoll.syncer import SyncerError
 from atoll.syncer.merger.on_ray import _Actor
 from atoll.syncer.merger.orders import MergerSetup
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from syncer.client import SECRET, layout_of, settings_of
 
 ALONE = ["unshare", "-r", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -30,7 +30,8 @@ from atoll.launcher.model.sources import from_syncer
 from atoll.syncer.merger import MergerLost, pool
 from atoll.syncer.merger.pool import MergerPool, PoolOptions
 from atoll.syncer.merger.process import MergerProcess
-from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.options import SyncerOptions
+from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import settings_from
 from cli.served import command
 from syncer.client import RUN, SECRET, Client, layout_of, operators_invite, serving, until

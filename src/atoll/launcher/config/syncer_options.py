@@ -7,7 +7,7 @@ import msgspec
 from atoll.common.observe.account import Account
 from atoll.common.protocol.tls import server_context
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.syncer.service import SyncerOptions
+from atoll.syncer.options import SyncerOptions
 
 
 def syncer_options_for(folder: RunFolder, new: bool) -> SyncerOptions:

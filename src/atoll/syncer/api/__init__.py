@@ -5,8 +5,8 @@
     through a bucket   mailbox.py ────────────────────► reception.py, handlers.py, commits.py
     a merger's tiles   tile_gate.py
 
-`handlers.py` includes the endpoints of `model_handlers.py`.
+`server.py` puts these together. `handlers.py` includes the endpoints of `model_handlers.py`.
 
-All routes check the same *passes* (the access credentials in invites) and limits (`commands.py`).
-The first two then call the same functions.
+However a request arrives, it goes through the same checks (`commands.py`) of its rate limit and its
+*pass*, the access credential in an invite.
 """
