@@ -240,7 +240,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "common/protocol/passes.py": "when a pass was made",
         "cli/invite.py": "when it ends",
         "common/store/log/snapshots.py": "shown",
-        "syncer/snapshots.py": "shown: when it was written",
+        "syncer/snapshot_store.py": "shown: when it was written",
         "syncer/revocations.py": "a pass ends on a day; the syncer's own clock decides",
         "common/protocol/tls.py": "certificates are valid from a day before they were made",
         "cli/demo.py": "the name of a folder",

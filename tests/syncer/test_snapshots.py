@@ -37,7 +37,7 @@ from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.snapshots import SNAPSHOT_DELETED
+from atoll.syncer.snapshot_store import SNAPSHOT_DELETED
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.flat import gather
 from cli.served import command
@@ -184,7 +184,7 @@ def test_kill_after_any_disk_operation_loses_nothing_and_files_do_not_pile_up(
     site = Site(tmp_path)
     with site.served() as service:
         site.until_folded(4)
-        kept = service.driver.snapshots.newest.kept
+        kept = service.driver.snapshots.store.newest.kept
         oldest = read_snapshot(site.blobs, site.blobs.names("snap")[0])
         for fragment, chain in site.chains().items():
             versions = {name.rpartition(".")[0] for name in site.blobs.names(f"f/{fragment:02d}")}
@@ -285,15 +285,17 @@ def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path:
 
     with site.served() as service:
         site.until_folded(4)
-        before, roomy_bytes = service.driver.snapshots.newest.kept, used_bytes()
+        before, roomy_bytes = service.driver.snapshots.store.newest.kept, used_bytes()
         site.disk.room_bytes = lambda: 100_000  # the trainer has saved a checkpoint
         site.rounds()
         site.settle()
-        assert before[0] in service.driver.snapshots.newest.kept, "it may delete an older one soon"
+        assert before[0] in service.driver.snapshots.store.newest.kept, (
+            "it may delete an older one soon"
+        )
         assert read_run(site.blobs).snapshot.kept[-1].free_bytes == 100_000, "for a next syncer"
         site.rounds(2)
         site.settle()
-        permanent = [kept for kept in service.driver.snapshots.newest.kept if kept.milestone]
+        permanent = [kept for kept in service.driver.snapshots.store.newest.kept if kept.milestone]
         assert before[0] not in permanent and 1 < len(permanent) < len(before)
         assert used_bytes() < roomy_bytes
         assert (
@@ -439,7 +441,7 @@ def test_last_good_snapshot_stays_while_damage_prevents_full_copies(tmp_path: Pa
     site = Site(tmp_path)
     with site.served() as service:
         site.until_folded()
-        good = service.driver.snapshots.newest.entry
+        good = service.driver.snapshots.store.newest.entry
         site.rounds(2)
         for file in site.chains()[0].newest.files[:2]:
             (tmp_path / RUN / file).write_bytes(b"damaged")

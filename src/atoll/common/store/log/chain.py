@@ -164,6 +164,11 @@ class Chain(msgspec.Struct, frozen=True):
             raise ValueError(f"the increments after version {self.full.version} aren't listed")
         return (self.full, *increments)
 
+    @property
+    def num_unfolded(self) -> int:
+        """How many increments have to be added to the full copy to get the newest version."""
+        return len(self.needed) - 1
+
     def until(self, version: int) -> Chain:
         """This chain as it was at a version, which mustn't be older than the full copy."""
         return Chain(
