@@ -36,7 +36,8 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import TRAINING
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.service import SyncerService
-from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings
+from atoll.syncer.service_settings import ServiceSettings
+from atoll.syncer.settings import PENDING_LAYOUT, SyncerSettings
 from atoll.tensors import Layout, TensorSpec, published
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.tensors.tiles import TILE_NUMEL

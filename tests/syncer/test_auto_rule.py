@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.core.scaling import FINE_TUNE, NEW_GAME, NEW_MODEL, REWARDS
+from atoll.syncer.merge_choice import choose_merging
 from atoll.syncer.settings import settings_from
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import OuterSettings
@@ -25,7 +26,7 @@ def test_only_the_start_chooses(
     numel: int, num_sites: int, varied: tuple[str, ...], rule: str, momentum: float
 ) -> None:
     settings = settings_from(RUN | {"protocol": {"M": num_sites}})
-    merging = settings.merging(layout_of(numel), varied)
+    merging = choose_merging(settings, layout_of(numel), varied)
     assert (merging.settings.rule, merging.settings.outer) == (rule, OuterSettings(1, momentum))
     assert merging.is_new == (not varied)
 
@@ -38,12 +39,12 @@ def test_two_sites_whose_rate_is_scaled_have_no_momentum(
     training: str, num_sites: int, momentum: float
 ) -> None:
     settings = settings_from(RUN | {"protocol": {"M": num_sites}})
-    merging = settings.merging(layout_of(10**6), ("norm.weight",), training)
+    merging = choose_merging(settings, layout_of(10**6), ("norm.weight",), training)
     assert merging.settings.outer == OuterSettings(1, momentum)
 
 
 def test_new_model_with_several_optimizers_gets_the_mean() -> None:
-    merging = settings_from(RUN).merging(layout_of(10**6), (), NEW_GAME)
+    merging = choose_merging(settings_from(RUN), layout_of(10**6), (), NEW_GAME)
     assert (merging.settings.rule, merging.settings.outer.momentum) == ("mean", 0.3)
     assert merging.is_new
 
@@ -51,13 +52,15 @@ def test_new_model_with_several_optimizers_gets_the_mean() -> None:
 def test_run_file_overrules_single_settings() -> None:
     layout = layout_of(10**6)
     settings = settings_from(RUN | {"outer": {"lr": 0.25}})
-    assert settings.merging(layout, ("norm.weight",)).settings.outer == OuterSettings(0.25, 0.3)
-    chosen = settings_from(RUN | {"merge": {"rule": "mean"}}).merging(layout, ())
+    assert choose_merging(settings, layout, ("norm.weight",)).settings.outer == OuterSettings(
+        0.25, 0.3
+    )
+    chosen = choose_merging(settings_from(RUN | {"merge": {"rule": "mean"}}), layout, ())
     assert (chosen.settings.rule, chosen.settings.outer.momentum) == ("mean", 0.3) and chosen.is_new
 
 
 def test_papers_recipe_has_its_ramp() -> None:
-    merging = settings_from(RUN | {"recipe": "paper"}).merging(layout_of(10**6), ())
+    merging = choose_merging(settings_from(RUN | {"recipe": "paper"}), layout_of(10**6), ())
     assert (merging.settings.rule, merging.settings.outer) == ("rda", OuterSettings(0.7, 0.9, 30))
 
 
@@ -74,4 +77,4 @@ def test_run_file_and_first_site_overrule_the_weights(
     start: str, varied: tuple[str, ...], training: str, is_new: bool
 ) -> None:
     settings = settings_from({"run": RUN["run"] | {"start": start}})
-    assert settings.merging(layout_of(10**6), varied, training).is_new == is_new
+    assert choose_merging(settings, layout_of(10**6), varied, training).is_new == is_new

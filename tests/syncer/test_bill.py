@@ -12,7 +12,7 @@ import pytest
 from atoll.common.observe.account import Account
 from atoll.core.workload.state import TrustedSite
 from atoll.syncer import SyncerError, bill
-from atoll.syncer.settings import ServiceSettings
+from atoll.syncer.service_settings import ServiceSettings
 from syncer.client import RUN, begun, serving, settings_of, until
 
 

@@ -29,7 +29,7 @@ from atoll.simulator import costs
 from atoll.simulator.prediction_input import PredictedSite
 from atoll.simulator.round_traffic import RoundTraffic, link_s
 from atoll.syncer.merger.pool import num_processes
-from atoll.syncer.settings import ServiceSettings
+from atoll.syncer.service_settings import ServiceSettings
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import Rule
 from atoll.tensors.sizes import encoded_bytes

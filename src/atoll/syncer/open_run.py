@@ -24,6 +24,7 @@ from atoll.core import events as ev
 from atoll.core.states import LEFT
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.state import SyncerState
+from atoll.syncer.merge_choice import choose_merging
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.settings import Merging
@@ -151,7 +152,7 @@ class GlobalParameters:
         if len(chains) < self.layout.num_fragments:
             return None
         varied = {name for chain in chains.values() for name in chain.full.varied}
-        return self.settings.merging(self.layout, varied, training)
+        return choose_merging(self.settings, self.layout, varied, training)
 
     def put(self, fragment: int, chain: Chain) -> None:
         """Set a fragment's files, once the log has them."""

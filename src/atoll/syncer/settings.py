@@ -10,39 +10,31 @@ begins with merges every `first_H` steps.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, cast
 
 import msgspec
 
-from atoll.common.protocol import AccessError
-from atoll.common.protocol.addresses import parse_address
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.log.retention import Retention
-from atoll.core.scaling import FINE_TUNE, NEW_GAME, NOT_NEW, outer_momentum
 from atoll.core.settings import (
-    INTERNAL,
     JobSettings,
     ProtocolSettings,
     RunSettings,
     SettingsError,
     usual_H,
 )
+from atoll.syncer.service_settings import ServiceSettings
 from atoll.syncer.settings_tables import AUTO, build_settings
-from atoll.tensors import Layout
 from atoll.tensors.settings import (
     CODECS,
     OUTER_FOR_RULE,
     RDA_RAMP_STEPS,
     Codec,
     MergeSettings,
-    Merging,
     OuterSettings,
-    Rule,
-    Start,
 )
-from atoll.tensors.start import start_of
 from atoll.tensors.tiles import TILE_NUMEL
 
 PENDING_LAYOUT = "pending"
@@ -61,73 +53,6 @@ RECIPES: Mapping[str, Mapping[str, Any]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceSettings:
-    """The syncer's process: where it listens, and its limits."""
-
-    host: str = "127.0.0.1"
-    """Address to listen on. Anything but a loopback address needs TLS."""
-    port: int = 0
-    """Port to listen on; 0: any free port. `atoll up` and `atoll init` set it."""
-    standby: str = ""
-    """`host:port` of a second syncer, for the invite."""
-    memory_bytes: int = field(default=0, metadata=INTERNAL)
-    """Memory limit for uploads that aren't merged yet; 0: a third of the mergers' memory."""
-    keep_snapshots: int = 10
-    """How many snapshots to keep for `atoll rollback`, spread evenly over the budget. The oldest
-    are deleted if they take more than a quarter of the free disk.
-    """
-    max_hours: float = 0.0
-    """End the run this many hours after training began, downtime included; 0: no limit."""
-    price_per_gb: float = 0.0
-    """The price per GB that leaves the syncer's machine or the bucket. The dashboard shows the
-    total.
-    """
-    price_per_hour: float = 0.0
-    """The hourly price of the machines that are paid for all the time. `atoll up` sets it."""
-    machine_prices: dict[str, float] = field(default_factory=dict)
-    """Each site's share of `price_per_hour`, for the run's summary. `atoll up` sets it."""
-    site_prices: dict[str, float] = field(default_factory=dict)
-    """The hourly price of each site that only costs money while it is in the run. `atoll up` sets
-    it."""
-    max_cost: float = 0.0
-    """End the run when its machines and its traffic have cost this much; 0: no limit."""
-    ray: str = ""
-    """The address of a Ray cluster, or `"auto"`, to merge on all its machines. The run has to be in
-    a bucket or a shared folder."""
-    hello_s: float = field(default=10.0, metadata=INTERNAL)
-    """How long a new control connection may take to send its first message."""
-    queue_bytes: int = field(default=8 << 20, metadata=INTERNAL)
-    """A learner is disconnected if its unread messages exceed this many bytes."""
-    upload_idle_s: float = field(default=60.0, metadata=INTERNAL)
-    """An upload that makes no progress for this long is dropped."""
-    snapshot_every_merges: int = field(default=200, metadata=INTERNAL)
-    """Merges between snapshots. For a model with more than P fragments, it grows in proportion."""
-    snapshot_every_s: float = field(default=600.0, metadata=INTERNAL)
-    """Longest time between two snapshots, if there are merges."""
-
-    def __post_init__(self) -> None:
-        for name in ("max_hours", "price_per_gb", "price_per_hour", "max_cost"):
-            if not 0 <= getattr(self, name) < float("inf"):
-                raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 0 or more")
-        for name in ("machine_prices", "site_prices"):
-            if not all(0 <= price < float("inf") for price in getattr(self, name).values()):
-                raise SettingsError(f"{name}: set each to 0 or more")
-        if self.max_cost and not (self.price_per_gb or self.price_per_hour or self.site_prices):
-            raise SettingsError("max_cost needs price_per_gb, or a price_per_hour for the sites")
-        if not 0 <= self.port < 1 << 16:
-            raise SettingsError(
-                f"port = {self.port} must be between 0 and 65535; 0 picks a free one"
-            )
-        if self.keep_snapshots < 0:
-            raise SettingsError(f"keep_snapshots = {self.keep_snapshots}: set it to 0 or more")
-        if self.standby:
-            try:
-                parse_address(self.standby)
-            except AccessError as error:
-                raise SettingsError(f"standby: {error}") from error
-
-
-@dataclass(frozen=True, slots=True)
 class SyncerSettings:
     """All settings of a run."""
 
@@ -136,8 +61,8 @@ class SyncerSettings:
     protocol: ProtocolSettings = field(default_factory=ProtocolSettings)
     """When to merge: M, P, H and the like."""
     merge: MergeSettings = field(default_factory=MergeSettings)
-    """How to merge. The settings in `auto_keys` hold the defaults for a new model here; `merging`
-    chooses their final values.
+    """How to merge. The settings in `auto_keys` hold the defaults for a new model here.
+    `choose_merging` (`merge_choice.py`) sets their final values.
     """
     service: ServiceSettings = field(default_factory=ServiceSettings)
     job: JobSettings = field(default_factory=JobSettings)
@@ -190,61 +115,6 @@ class SyncerSettings:
             table[name] = AUTO
         return {"merge": merge, "P": self.protocol.P}
 
-    def merging(self, layout: Layout, varied: Collection[str], training: str = "") -> Merging:
-        """Choose the merge rule and the outer optimizer, by whether the model is new or pretrained.
-
-        A new model gets the `lifted` rule, and any other the `mean`. Values in the run file win.
-
-        `varied` names the tensors whose initial values look trained (see `start_of`). `training` is
-        the kind of training that the first trusted site reported. These kinds matter here:
-
-            `NEW_GAME`    a new model with several optimizers: it gets the mean
-            `FINE_TUNE`   the outer momentum depends on the number of learners
-            `NOT_NEW`     (several kinds) the model is pretrained, however its weights look
-        """
-        training = self.run.training_before or training  # a continued run keeps its kind
-        start, evidence = self._starting_model(layout, varied, training)
-        is_new = start == "new"
-        if "rule" not in self.auto_keys:
-            why = "as set in the run file"
-            if start in ("trained", "adapter"):
-                why += '; the defaults for pretrained models need rule = "auto"'
-            return Merging(self.merge, why, is_new)
-        reason = {
-            "new": "the model is new",
-            "trained": "the model is already trained",
-            "adapter": "an adapter is being trained",
-            "unknown": "can't tell whether the model is new or pretrained; if it is new, "
-            '[run] start = "new" suits it better',
-        }[start]
-        rule: Rule = "lifted" if is_new else "mean"
-        # Lifting would change each network's update separately, and they would no longer match.
-        if is_new and training == NEW_GAME:
-            rule, reason = "mean", "the model is new, but has several optimizers, as a GAN does"
-        # Keep the outer optimizer's values that the user has set. The rest follow from the rule.
-        values = asdict(self.merge.outer)
-        given = {name: value for name, value in values.items() if name not in self.auto_keys}
-        if training == FINE_TUNE and not is_new:
-            given.setdefault("momentum", outer_momentum(self.protocol.M))
-        merge = _with_outer(replace(self.merge, rule=rule), given, self.protocol)
-        return Merging(merge, f"{reason} ({evidence})", is_new)
-
-    def _starting_model(
-        self, layout: Layout, varied: Collection[str], training: str
-    ) -> tuple[Start, str]:
-        """What kind of model the run starts with, and the evidence as text.
-
-        Weights that look untrained may mislead. Unless the run file says "new", what we know about
-        their origin overrules them.
-        """
-        start, evidence = start_of(layout, varied, self.run.start)
-        if start == "new" and self.run.start == "auto":
-            if training in NOT_NEW:
-                return "trained", "at the first site, it is mostly frozen or loaded by name"
-            if self.run.done_before:  # the share of an earlier run that this one continues
-                return "trained", "it is from an earlier run"
-        return start, evidence
-
     def for_learners(self, epoch: int, layout: str) -> dict[str, Any]:
         """The response to `GET settings`. `epoch` counts the syncers that have served the run, and
         `layout` is the layout's fingerprint.
@@ -274,7 +144,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
 
     This also chooses defaults that depend on other settings: how often to merge at the beginning,
     and the outer optimizer for the merge rule. The rule itself depends on the initial weights
-    (`SyncerSettings.merging`).
+    (`choose_merging`).
     """
     recipe = plain.get("recipe", "default")
     if not isinstance(recipe, str) or recipe not in RECIPES:
@@ -285,7 +155,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     run = {"layout": PENDING_LAYOUT, **plain.get("run", {})}
     merge = {"rule": AUTO, **defaults.get("merge", {}), **plain.get("merge", {})}
     outer = {name: value for name, value in plain.get("outer", {}).items() if value != AUTO}
-    # Whatever the user left out or set to "auto" is chosen later, by `SyncerSettings.merging`.
+    # Whatever the user left out or set to "auto" is chosen later, by `choose_merging`.
     auto_keys = tuple(key.name for key in fields(OuterSettings) if key.name not in outer)
     if merge["rule"] == AUTO:
         del merge["rule"]
@@ -298,7 +168,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     return SyncerSettings(
         run=build_settings(RunSettings, run),
         protocol=protocol,
-        merge=_with_outer(build_settings(MergeSettings, merge), outer, protocol),
+        merge=with_outer(build_settings(MergeSettings, merge), outer, protocol),
         service=service,
         job=build_settings(JobSettings, plain.get("job", {})),
         uplink=cast(Codec, plain.get("uplink", defaults["uplink"])),
@@ -309,7 +179,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     )
 
 
-def _with_outer(
+def with_outer(
     merge: MergeSettings, given: Mapping[str, Any], protocol: ProtocolSettings
 ) -> MergeSettings:
     """A copy of `merge` with the outer optimizer for its rule. `given` overrides its values."""

@@ -21,7 +21,8 @@ import tomli_w
 from atoll.common.store.disk import write_whole
 from atoll.core.setting_keys import names_for_users, refuse_unknown, unknown_key
 from atoll.core.settings import JobSettings, ProtocolSettings, RunSettings, SettingsError
-from atoll.syncer.settings import ServiceSettings, SyncerSettings, settings_from
+from atoll.syncer.service_settings import ServiceSettings
+from atoll.syncer.settings import SyncerSettings, settings_from
 from atoll.tensors.settings import MergeSettings, OuterSettings
 
 SYNCER_TABLES: Mapping[str, type[Any]] = {

@@ -44,6 +44,7 @@ from atoll.simulator.training.own_merger import MergeFunction, OuterFunction, Ow
 from atoll.simulator.training.site import SimulatedSite, Upload
 from atoll.simulator.training.task import Loop, Task, copy_of
 from atoll.simulator.world import World
+from atoll.syncer.merge_choice import choose_merging
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import describe, tensors_of
@@ -107,7 +108,7 @@ class RunTensors(Payload):
         trained_tensors = varied_among(tensors_of(first))
         self._model_kind = self._classify_model(trained_tensors)
         training_kind = kind_of_training(self._model_kind, task.optimizers_of(first), plan=None)
-        self.merging = settings.merging(self.layout, trained_tensors, training_kind)
+        self.merging = choose_merging(settings, self.layout, trained_tensors, training_kind)
         """The merge rule and the outer optimizer that Atoll has chosen."""
         self.script = SCRIPTS[task.loop](task, settings)
         """Determines which samples each site trains on."""
