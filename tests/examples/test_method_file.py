@@ -47,7 +47,7 @@ def both_models(recipe: Any, settings: dict[str, Any], patch: pytest.MonkeyPatch
     class Followed(RunTensors):
         def __init__(self, *arguments: Any) -> None:
             super().__init__(*arguments)
-            names = [[piece.name for piece in each.pieces] for each in self.layout.fragments]
+            names = [[piece.name for piece in each.pieces] for each in self.shared.layout.fragments]
             file.syncer = plain.Syncer(first, names, recipe)
             file.learners = {m: plain.Learner(first, optimizer_of, names, recipe) for m in "abc"}
 

@@ -42,7 +42,7 @@ def make_world(
         )
         for name, site in sites.items()
     ]
-    numels = tuple(fragment.numel for fragment in tensors.layout.fragments)
+    numels = tuple(fragment.numel for fragment in tensors.shared.layout.fragments)
     # Every site has the first model already, so its upload and download use the cheapest codec.
     transfer_bytes = body_sizes(
         numels, settings.uplink, settings.merge.downlink_codec, initial="int4"
@@ -64,7 +64,7 @@ def make_world(
         merge_s=MERGE_S,
         sizes=transfer_bytes,
         check=False,
-        is_new_model=tensors.merging.is_new,
+        is_new_model=tensors.shared.merging.is_new,
     )
     return World(settings.protocol, run_settings, specs, conditions, tensors)
 

@@ -1,6 +1,6 @@
 """Merges pseudo-gradients for `atoll.simulate`, in memory and without a syncer process.
 
-`RunTensors` has one `FragmentMerger` for each fragment of the model. It uses the same arithmetic
+`SharedModel` has one `FragmentMerger` for each fragment of the model. It uses the same arithmetic
 (`tensors/merge.py`) as a real run, and a merge has the same stages:
 
 1. Split each *pseudo-gradient* (a site's values minus the shared model's) into *tiles*, which are

@@ -135,9 +135,9 @@ def simulate(
     nodes = world.learners.values()
     return Simulation(
         curve=curve,
-        model=tensors.model(),
+        model=tensors.shared.model(),
         why=why,
-        merging=_describe_merging(tensors.merging, merge, outer),
+        merging=_describe_merging(tensors.shared.merging, merge, outer),
         num_rounds=core.state.tally.merges / all_settings.protocol.P,
         bytes_per_site=sum(node.up.num_bytes + node.down.num_bytes for node in nodes) / len(nodes),
         site_steps=list(tensors.steps.values()),

@@ -32,7 +32,7 @@ def run_to_end(
         return tensors.num_samples / task.batch_size
 
     def score() -> float:
-        return task.score_of(tensors.model())
+        return task.score_of(tensors.shared.model())
 
     curve.add(steps=0.0, seconds=0.0, score=score())
     try:
