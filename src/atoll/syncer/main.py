@@ -14,14 +14,13 @@ The methods that serve are nested, and each handles one more kind of trouble:
     `_serve_once`           runs one service until it stops
     `serve`                 starts another after a lost merger or a rollback
     `serve_when_possible`   tries again while the disk is full
-    `stand_by`              instead of the last: calls `serve` whenever the active syncer is gone
 
-In JSON mode, the syncer prints a line to standard output when it is ready. A standby also prints
-one whenever its situation changes. SIGTERM and SIGINT stop the syncer cleanly. With
-`watches_stdin`, so does closing its standard input.
+A standby runs `stand_by` instead of `serve_when_possible`. It calls `serve` whenever the active
+syncer is gone.
 
-The syncer exits when the run is over and all learners have left. If it is started again after that,
-it serves the model until it is stopped. This keeps a supervisor from restarting it in a loop.
+SIGTERM and SIGINT stop the syncer cleanly. It also exits when the run is over and all learners have
+left. If it is started again after that, it serves the model until it is stopped. This keeps a
+supervisor from restarting it in a loop. The exit codes are:
 
     0  stopped as asked, or the run has ended         1  it couldn't continue
     2  a user error; the message says what to do      3  another syncer has taken over the run
@@ -31,7 +30,6 @@ A standby never exits with 3. It goes back to waiting.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import resource
@@ -52,12 +50,13 @@ from atoll.common.store.log.reader import blobs_of
 from atoll.core.outcomes import Refused
 from atoll.errors import is_temporary
 from atoll.syncer import SyncerError
+from atoll.syncer.announce import announce_ready, announce_standby
 from atoll.syncer.api.accept import listen
 from atoll.syncer.merger import MergerLost
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.service import SyncerService
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.standby import EXIT, POLL_S, TAKE_OVER, WAIT, OwnerWatch, StandbyDecision
+from atoll.syncer.standby import EXIT, POLL_S, TAKE_OVER, OwnerWatch, StandbyDecision
 from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
@@ -90,8 +89,6 @@ class SyncerProcess:
     """Set by `stop`. The process then starts no further service."""
     _service: SyncerService | None = None
     """The running service, if any. The main thread sets it, and `stop` reads it from any thread."""
-    _last_announced: str = ""
-    """The reason that this standby printed last."""
 
     def run(self) -> int:
         """Run a syncer until it is told to stop. Raises errors that the user has to fix."""
@@ -195,7 +192,7 @@ class SyncerProcess:
         # Any later service continues this run, at the same address.
         self.options = replace(self.options, new=False)
         self.settings = self.settings.with_table("service", port=port)
-        self._announce_ready(service)
+        announce_ready(service, self.speaks_json)
         site.tell_supervisor("joined")  # it uses the same events for a syncer as for a site
         self._wait_for_end(service)
         service.stop()
@@ -250,18 +247,19 @@ class SyncerProcess:
         return self.serve(replace(self.options, after_entry=decision.entry))
 
     def stand_by(self) -> int:
-        """Wait as a standby, and take over when the active syncer is gone. Returns the exit
-        code.
-        """
+        """Wait, and take over when the active syncer is gone. Returns the exit code."""
         self._check_address()
         blobs = blobs_of(self.options.root, self.settings.name)
         with suppress(BucketFailed, DiskFailed):  # a takeover checks it again
             # Fail now if the store holds another run of the same name.
             check_run(blobs, run_id(self.options.secret))
         watch = OwnerWatch(blobs, self.takeover_after_s)
+        last_announced = ""
         while not self._stopping.is_set():
             decision = watch.poll()
-            self._announce_standby(decision)
+            if decision.why != last_announced:
+                last_announced = decision.why
+                announce_standby(self.settings.name, decision, self.speaks_json)
             if decision.action == EXIT:
                 return STOPPED
             if decision.action == TAKE_OVER:
@@ -294,42 +292,6 @@ class SyncerProcess:
                 "A standby needs its own address, listed in the invite alongside the first syncer's"
             )
             raise SyncerError(f"{error}. {text}") from error
-
-    def _announce_standby(self, decision: StandbyDecision) -> None:
-        """Print what this standby is doing, if that has changed."""
-        if decision.why == self._last_announced:
-            return
-        self._last_announced = decision.why
-        if self.speaks_json:
-            event = {WAIT: "standby", TAKE_OVER: "takeover", EXIT: "ended"}[decision.action]
-            line = {"event": event, "run": self.settings.name, "why": decision.why}
-            details = {"after_entry": decision.entry, "pid": os.getpid()}
-            print(json.dumps({**line, **details}), flush=True)
-            return
-        what = {WAIT: "on standby", TAKE_OVER: "taking over", EXIT: "stopping"}[decision.action]
-        print(f"{what}: {decision.why}", file=sys.stderr)
-
-    def _announce_ready(self, service: SyncerService) -> None:
-        """Print where the service is listening."""
-        address = service.address
-        if not self.speaks_json:
-            where = f"is being served at {address}"
-            if self.options.uses_mailbox:  # learners use the store, and never see this address
-                where = (
-                    f"is in {self.options.root}; its page is at http://{address}/ on this machine"
-                )
-            print(f"run {service.settings.name!r} {where}", file=sys.stderr)
-            return
-        ready = {
-            "event": "ready",
-            "run": service.settings.name,
-            "address": str(address),
-            "host": address.host,
-            "port": address.port,
-            "tls": self.options.tls is not None,
-            "pid": os.getpid(),
-        }
-        print(json.dumps(ready), flush=True)
 
 
 def _raise_descriptor_limit() -> None:
