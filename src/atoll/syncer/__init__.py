@@ -1,12 +1,11 @@
-"""The syncer: the server that collects the learners' updates, merges them, and publishes the
-result.
+"""The syncer: the server that collects the learners' updates, and merges them into one model.
 
 This package does the I/O and the merges. All protocol decisions are made by the *core*, a state
 machine without I/O (`core/syncer/core.py`). Learners only hear of a new version or a decision after
 it is on disk.
 
-Start with `driver.py`, which connects the core to everything else, and `threads.py`, which explains
-what runs where. Requests come in through `api/`. `service.py` starts and stops it all.
+Start with `service.py`, which creates all the parts. `driver.py` connects the core to everything
+else, and `threads.py` explains what runs where. Requests come in through `api/`.
 """
 
 from __future__ import annotations

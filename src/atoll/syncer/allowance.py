@@ -1,5 +1,4 @@
-"""Rate-limits guests: how many connections they can open, and how much of the syncer's time they
-use.
+"""Rate-limits guests: their number of connections, and how much of the syncer's time they use.
 
 A *guest* is an untrusted learner. One event loop serves everybody, so each request or message from
 a guest has a price in seconds, several times what it costs the syncer, and a guest may spend one

@@ -1,5 +1,4 @@
-"""The objects that the driver and the request handlers share: settings, threads, limits and
-counters.
+"""What the driver and the request handlers share: settings, threads, limits and counters.
 
 `SyncerService` creates one `Context` when it starts, and passes it to the rest of the syncer.
 """

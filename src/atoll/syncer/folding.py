@@ -16,9 +16,7 @@ from dataclasses import dataclass, field
 from atoll.common.store import DiskFull, StoreError
 from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.log.chain import ALL, Chain, Stored
-from atoll.common.store.log.retention import (
-    FOLD_AT,
-)
+from atoll.common.store.log.retention import FOLD_AT
 from atoll.syncer.context import Context
 from atoll.syncer.merger import MergerFailed
 from atoll.syncer.merger.orders import FULL

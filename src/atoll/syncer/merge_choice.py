@@ -13,11 +13,7 @@ from dataclasses import asdict, replace
 from atoll.core.scaling import FINE_TUNE, NEW_GAME, NOT_NEW, outer_momentum
 from atoll.syncer.settings import SyncerSettings, with_outer
 from atoll.tensors import Layout
-from atoll.tensors.settings import (
-    Merging,
-    Rule,
-    Start,
-)
+from atoll.tensors.settings import Merging, Rule, Start
 from atoll.tensors.start import start_of
 
 

@@ -82,7 +82,7 @@ class RunMonitor:
                 driver.context.control.ask(driver.stop_run, why)
             elif why and driver.phase in ("starting", INITIAL):  # there is nothing to merge yet
                 self._on_fatal(SyncerError(f"no site has brought a model yet, and {why}"))
-            for upload_key in driver.uploads.forget_idle(time.monotonic() - idle_s):
+            for upload_key in driver.uploads.drop_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *upload_key)
 
     async def _record_status(self) -> None:

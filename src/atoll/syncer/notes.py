@@ -1,5 +1,4 @@
-"""Logs the syncer's decisions and refusals, and remembers which learners recently sent unusable
-work.
+"""Logs the syncer's decisions and refusals, and remembers who recently sent unusable work.
 
 A learner can provoke any number of refusals, each with text of its own choice. So repeated messages
 are skipped, and both the length and the number of lines are limited. Everything runs on the control
@@ -25,6 +24,7 @@ nothing is merged for a long time, `Health` reports that.
 LONGEST_LINE, MAX_LINES = 600, 300
 """Limits on what is logged: characters per line, and lines per minute."""
 MAX_REMEMBERED = 4096
+"""How many messages are remembered to detect repeats."""
 NUM_RECENT = 50
 
 log = logging.getLogger("atoll.syncer")

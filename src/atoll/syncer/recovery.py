@@ -1,5 +1,4 @@
-"""Creates the in-memory state of a run: from a layout if it is new, or from its log after a
-restart.
+"""Creates a run's in-memory state: from a layout if it is new, or from its log after a restart.
 
 A *layout* says how the model is split into fragments. The *log* is the run's durable record of
 *facts*, such as merges and decisions, and a *snapshot* sums it up to some entry. `recover` loads

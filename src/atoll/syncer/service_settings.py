@@ -6,10 +6,7 @@ from dataclasses import dataclass, field
 
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.addresses import parse_address
-from atoll.core.settings import (
-    INTERNAL,
-    SettingsError,
-)
+from atoll.core.settings import INTERNAL, SettingsError
 
 
 @dataclass(frozen=True, slots=True)

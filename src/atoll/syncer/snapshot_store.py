@@ -22,11 +22,7 @@ from rich.filesize import decimal
 
 from atoll.common.store import DiskFull, StoreError
 from atoll.common.store.folder import FolderBlobs
-from atoll.common.store.log.retention import (
-    beyond_share,
-    make_room,
-    remove_unneeded,
-)
+from atoll.common.store.log.retention import beyond_share, make_room, remove_unneeded
 from atoll.common.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import OpenRun

@@ -32,9 +32,7 @@ from atoll.common.protocol.records import pack
 from atoll.common.store import StoreError
 from atoll.common.store.log.chain import Stored, place_of
 from atoll.common.store.log.entries import Folded
-from atoll.common.store.log.retention import (
-    Retention,
-)
+from atoll.common.store.log.retention import Retention
 from atoll.common.store.log.snapshots import Snapshot
 from atoll.core.syncer.state import SyncerState
 from atoll.syncer.context import Context

@@ -142,9 +142,7 @@ class Workers:
         self.checks = thread_pool("check", MAX_CHECKS)
         """The pool for checking uploads, which can be slow if they are read from a bucket."""
         self.merge = thread_pool("merge", 1)
-        """The pool for merges. It has one thread, because a single fragment keeps all cores
-        busy.
-        """
+        """One thread is enough for merges, because a single fragment keeps all cores busy."""
         self.snapshot = thread_pool("snapshot", 1)
         self.stopping = threading.Event()
         """Set when the service stops. Threads that are waiting for disk space then give up."""

@@ -13,7 +13,7 @@ An upload is *unfinished* until it is *sealed*. The request handlers in `api/` m
 setting the fields of its `Reserved`:
 
     `Uploads.open`      its memory is reserved
-    `num_arriving`      above 0 while tiles arrive; `tile_is_over` counts it down
+    `num_arriving`      above 0 while tiles arrive; `Uploads.end_tile` counts it down
     `checking`          the learner has sent all tiles (its *commit*), and they are being checked
     `sealed`            it is complete, and waits for a merge
     `Uploads.drop`      at any stage: its memory is free again
@@ -149,7 +149,7 @@ class Uploads:
             if upload.is_guest and not upload.sealed:
                 self.drop(key)
 
-    def tile_is_over(self, upload_number: int) -> None:
+    def end_tile(self, upload_number: int) -> None:
         """Record that the transfer of one of an upload's tiles has ended, successfully or not."""
         reserved = self._by_number.get(upload_number)
         if reserved is not None:
@@ -177,12 +177,9 @@ class Uploads:
                 self.drop(key)
 
     def drop_initial(self, fragment: int) -> None:
-        """Drop other learners' uploads of a fragment's version 0, once one upload has been
-        saved.
-        """
+        """Drop the other uploads of a fragment's version 0, once one has been saved."""
         for key, reserved in list(self._by_key.items()):
-            is_initial = bool(reserved.upload.into)
-            is_obsolete = is_initial and reserved.upload.fragment == fragment
+            is_obsolete = reserved.upload.is_initial and reserved.upload.fragment == fragment
             if is_obsolete and not reserved.checking:  # a check drops its upload itself
                 self.drop(key)
 
@@ -190,7 +187,7 @@ class Uploads:
         """Why an upload was dropped; None if that isn't known."""
         return self._fates.get(key)
 
-    def forget_idle(self, before_s: float) -> list[UploadKey]:
+    def drop_idle(self, before_s: float) -> list[UploadKey]:
         """Drop uploads that are idle since before this monotonic time, and return their keys."""
         idle = [
             key

@@ -60,7 +60,9 @@ class Script:
     def start(
         self, name: str, site: SimulatedSite, run_progress: Callable[[], RunProgress]
     ) -> None:
-        """Called when a site's process starts. `run_progress()` returns its latest orders."""
+        """Called when a site's process starts. `run_progress()` returns what the syncer last told
+        the site about the run.
+        """
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
         """The dataset indices for the site's next step."""

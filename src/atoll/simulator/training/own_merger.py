@@ -24,9 +24,7 @@ from torch.optim import Optimizer
 from atoll.core.settings import SettingsError
 from atoll.simulator.training.merger import FragmentMerger, FragmentState, Step
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge import (
-    TiledPseudoGradient,
-)
+from atoll.tensors.merge import TiledPseudoGradient
 from atoll.tensors.pieces import Piece
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.tensors.tile_files import unpack_

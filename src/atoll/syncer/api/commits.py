@@ -52,15 +52,9 @@ from atoll.core.troubles import MISCOUNTED
 from atoll.syncer import Refusal, unavailable_error
 from atoll.syncer.api.commands import Call, Command, Result
 from atoll.syncer.api.reception import Reception
-from atoll.syncer.api.transfer_targets import (
-    TransferTargets,
-    UploadTarget,
-    rejection_error,
-)
+from atoll.syncer.api.transfer_targets import TransferTargets, UploadTarget, rejection_error
 from atoll.syncer.merger import MergerFailed, MergerLost
-from atoll.syncer.merger.orders import (
-    Checked,
-)
+from atoll.syncer.merger.orders import Checked
 from atoll.syncer.uploads import Reserved
 from atoll.tensors.settings import codec_of
 from atoll.tensors.tiles import bytes_of

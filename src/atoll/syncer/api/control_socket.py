@@ -1,5 +1,4 @@
-"""The control WebSocket: passes each learner's messages to `reception.py`, and sends the syncer's
-back.
+"""The control WebSocket: passes a learner's messages to `reception.py`, and sends the replies.
 
 Control messages are small reports and instructions; tensors travel on other connections. The first
 message has a deadline. If a message is invalid, or claims to be from another learner, the

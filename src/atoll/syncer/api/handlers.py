@@ -55,7 +55,7 @@ SITE_LIST_BYTES = 1 << 16
 
 
 class Handlers:
-    """The handlers of these endpoints. `commands` also lists those of `ModelHandlers`."""
+    """The handlers of this module's endpoints. `commands` also lists `ModelHandlers.commands`."""
 
     def __init__(
         self, reception: Reception, board: StatusBoard, history: History, secret: Secret
@@ -119,9 +119,7 @@ class Handlers:
         return Result(body=msgspec.json.encode(body))
 
     async def _collect_status(self) -> Status:
-        """Collect the status. Concurrent requests share one result, so they don't delay
-        decisions.
-        """
+        """Collect the status. Concurrent requests share it, to spare the control thread."""
         if self._collecting is None or self._collecting.done():
             self._collecting = self._control.ask(self._status_board.status)
         return await asyncio.shield(asyncio.wrap_future(self._collecting))
@@ -134,7 +132,7 @@ class Handlers:
         response.headers["X-Content-Type-Options"] = "nosniff"
         response.headers["Referrer-Policy"] = "no-referrer"
         response.headers["Cache-Control"] = "no-cache"
-        response.force_close()  # same reason as in `health`
+        response.force_close()  # no pass is needed here, so don't keep the connection open
         return response
 
     async def history(self, call: Call) -> Result:

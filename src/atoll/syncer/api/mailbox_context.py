@@ -18,9 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from atoll.common.protocol.letters import (
-    Postbox,
-)
+from atoll.common.protocol.letters import Postbox
 from atoll.common.store import StoreError
 from atoll.syncer.api.commands import Command, PassChecks
 from atoll.syncer.api.reception import Reception

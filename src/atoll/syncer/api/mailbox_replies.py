@@ -17,12 +17,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext
 
-from atoll.common.protocol.letters import (
-    Answered,
-    Postbox,
-    Reply,
-    seal,
-)
+from atoll.common.protocol.letters import Answered, Postbox, Reply, seal
 from atoll.common.protocol.passes import Pass
 from atoll.syncer.api.mailbox_context import SMALL_BYTES, MailboxContext
 

@@ -24,14 +24,7 @@ from urllib.parse import parse_qsl
 
 from atoll.common.protocol import WireError
 from atoll.common.protocol.constants import CONTROL, ROOT, is_order
-from atoll.common.protocol.letters import (
-    ALIVE_S,
-    OLD_TICKET,
-    Answered,
-    Asked,
-    Letter,
-    Postbox,
-)
+from atoll.common.protocol.letters import ALIVE_S, OLD_TICKET, Answered, Asked, Letter, Postbox
 from atoll.common.protocol.passes import Pass
 from atoll.common.store import StoreError
 from atoll.core.method.state import LOST_LINK
@@ -85,12 +78,13 @@ def _lacks_ticket(asked: Asked) -> bool:
 
 
 class LetterSender:
-    """The state for one process that writes letters: its running commands, and its next reply. For
-    a guest's rate limit (`Allowance`), it counts as a connection, so it has `is_closing` and
-    `abort` like an asyncio transport. `check_pass` charges that limit for each request.
+    """The state for one process that writes letters: its running commands, and its next reply.
 
     It starts its own task for the replies, and is listed in `senders` until `abort` is called.
     `pass_` is the access credential with which its letters are signed.
+
+    `check_pass` charges a guest's rate limit (`Allowance`) for each request. That limit counts the
+    sender as a connection, so it has `is_closing` and `abort` like an asyncio transport.
     """
 
     def __init__(

@@ -20,12 +20,7 @@ from collections.abc import Callable
 import msgspec
 
 from atoll.common.protocol import WireError
-from atoll.common.protocol.constants import (
-    FRAGMENT,
-    LAYOUT,
-    LAYOUT_BYTES,
-    MODEL_FILES,
-)
+from atoll.common.protocol.constants import FRAGMENT, LAYOUT, LAYOUT_BYTES, MODEL_FILES
 from atoll.common.protocol.model_files import MODEL_FILES_BYTES
 from atoll.common.protocol.passes import ANYBODY
 from atoll.common.store import StoreError

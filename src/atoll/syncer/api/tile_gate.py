@@ -19,11 +19,7 @@ import re
 from concurrent.futures import Future
 from contextlib import suppress
 
-from atoll.common.protocol.constants import (
-    LEARNER_HEADER,
-    PROTOCOL_HEADER,
-    ROOT,
-)
+from atoll.common.protocol.constants import LEARNER_HEADER, PROTOCOL_HEADER, ROOT
 from atoll.common.protocol.passes import Pass, Secret
 from atoll.common.store.log.chain import FOLDED, ROUNDED
 from atoll.syncer import Refusal
@@ -31,19 +27,8 @@ from atoll.syncer.allowance import CHEAP_S, COSTLY_S
 from atoll.syncer.api.commands import PassChecks, pass_in
 from atoll.syncer.api.new_connections import NewConnections
 from atoll.syncer.api.reception import Reception
-from atoll.syncer.api.transfer_targets import (
-    TransferTargets,
-    UploadTarget,
-    parse_index,
-)
-from atoll.syncer.merger.orders import (
-    Denied,
-    Permit,
-    Receive,
-    SendFile,
-    SendFolded,
-    TileRequest,
-)
+from atoll.syncer.api.transfer_targets import TransferTargets, UploadTarget, parse_index
+from atoll.syncer.merger.orders import Denied, Permit, Receive, SendFile, SendFolded, TileRequest
 from atoll.tensors.settings import Codec, uplink_codecs
 from atoll.tensors.tiles import file_bytes
 
@@ -80,12 +65,10 @@ class TileGate:
         self._reception.count_traffic(learner, received, sent)
         if upload:  # 0 if the request wasn't for an upload that we keep
             with suppress(RuntimeError):  # the loop is closed
-                self._control.loop.call_soon_threadsafe(self._driver.uploads.tile_is_over, upload)
+                self._control.loop.call_soon_threadsafe(self._driver.uploads.end_tile, upload)
 
     async def _admit(self, request: TileRequest) -> Permit:
-        """Apply the checks that every request gets (`commands.py`), and then the checks for
-        tiles.
-        """
+        """Apply the checks that every request gets (`commands.py`), then the checks for tiles."""
         headers = request.headers
         # Filled in as the checks succeed. The merger needs them even if a later check fails.
         has_pass = False
@@ -133,17 +116,19 @@ class TileGate:
         )
 
     def _receive(
-        self, request: TileRequest, pass_: Pass, target: UploadTarget, text: str
+        self, request: TileRequest, pass_: Pass, target: UploadTarget, tile_text: str
     ) -> Receive:
-        """Check the upload of one tile, whose number is in `text`, and reserve memory for it."""
+        """Check the upload of one tile, and reserve memory for it."""
         tiles = self._targets.tiles_of(target.fragment)
-        tile = tiles[parse_index("tile", text, len(tiles))]
+        tile = tiles[parse_index("tile", tile_text, len(tiles))]
         if tile.owner(len(self._driver.mergers.mergers)) != request.merger:
             raise Refusal(421, "lane", f"tile {tile.number} has to be sent in its own lane")
         length = request.headers.get("content-length")
-        sizes = [tile.file_bytes(codec) for codec in uplink_codecs(self._context.settings.uplink)]
         if target.is_initial:
             sizes = [file_bytes(codec, tile.size) for codec in ("fp32", "bf16")]
+        else:
+            codecs = uplink_codecs(self._context.settings.uplink)
+            sizes = [tile.file_bytes(codec) for codec in codecs]
         if length is None:
             raise Refusal(411, "length", "the Content-Length header is missing")
         if length not in map(str, sizes):

@@ -18,10 +18,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from atoll.common.protocol.constants import (
-    INITIAL,
-    PSEUDO_GRADIENT,
-)
+from atoll.common.protocol.constants import INITIAL, PSEUDO_GRADIENT
 from atoll.common.protocol.passes import Pass, Role
 from atoll.common.store.log.chain import ALL, Chain
 from atoll.core import events as ev

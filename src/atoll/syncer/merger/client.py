@@ -2,7 +2,7 @@
 
 The socket blocks, and belongs to one thread of `server.py`. A body is a *tile*, a few MB of a
 tensor, and is received straight into its final buffer. Every wait has a timeout, so that a silent
-client can't hold a thread for ever.
+client can't hold a thread forever.
 """
 
 from __future__ import annotations

@@ -42,12 +42,7 @@ from atoll.tensors import Layout
 from atoll.tensors.codecs import encode_range
 from atoll.tensors.fastest import FASTEST
 from atoll.tensors.measure import Measured, peak, products
-from atoll.tensors.merge import (
-    MergedTiles,
-    TiledPseudoGradient,
-    merged_buffers,
-    momentum_after,
-)
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, merged_buffers, momentum_after
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
 from atoll.threads import thread_pool

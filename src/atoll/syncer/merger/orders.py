@@ -56,6 +56,11 @@ class UploadId(Struct, frozen=True):
     pseudo-gradient, which stays in memory.
     """
 
+    @property
+    def is_initial(self) -> bool:
+        """Whether this is version 0, rather than a pseudo-gradient."""
+        return bool(self.into)
+
 
 class Checked(Struct, frozen=True):
     """The result of checking an upload, such as which tiles are still missing."""
@@ -211,7 +216,7 @@ class Permit(Struct, frozen=True):
     has_pass: bool = False
     """Whether the request had a valid pass, the access credential in an invite."""
     guest: str = ""
-    """The name on the invite if the client is a guest (an untrusted learner); otherwise empty."""
+    """The name on the invite if the client is a guest; otherwise empty."""
     max_connections: int = 0
     """How many connections that guest may have in each lane."""
 

@@ -1,5 +1,4 @@
-"""Runs a merger in a child process. `MergerProcess` is the syncer's handle; `main` runs in the
-child.
+"""Runs a merger in a child process: `main` runs there, and `MergerProcess` is the syncer's handle.
 
 The child gets two sockets. One carries calls (`pipe.py`). Through the other, the syncer hands over
 the file descriptors of learners' connections before TLS has begun. So the run needs only one port,

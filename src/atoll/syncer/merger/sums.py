@@ -10,9 +10,7 @@ from collections.abc import Sequence
 from math import fsum
 
 from atoll.common.store.log.chain import Chain
-from atoll.syncer.merger.orders import (
-    Measures,
-)
+from atoll.syncer.merger.orders import Measures
 from atoll.tensors.trust_records import Sums
 
 

@@ -9,14 +9,8 @@ from typing import TypeVar
 
 from atoll.common.store import DiskFull, StoreError
 from atoll.syncer.merger import MergerFailed
-from atoll.syncer.merger.orders import (
-    FULL,
-    NOT_FINITE,
-    STORE,
-)
-from atoll.tensors.merge import (
-    MergeError,
-)
+from atoll.syncer.merger.orders import FULL, NOT_FINITE, STORE
+from atoll.tensors.merge import MergeError
 
 T = TypeVar("T")
 R = TypeVar("R")

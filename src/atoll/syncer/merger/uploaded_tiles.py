@@ -27,12 +27,7 @@ from atoll.common.store.log.chain import tile_digest
 from atoll.common.store.log.values import TileWriter
 from atoll.deleting import delete_stored
 from atoll.syncer.merger import MergerFailed
-from atoll.syncer.merger.orders import (
-    STORE,
-    Checked,
-    MergerSetup,
-    UploadId,
-)
+from atoll.syncer.merger.orders import STORE, Checked, MergerSetup, UploadId
 from atoll.syncer.merger.tasks import as_merger_failed, parallel_map
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.fastest import FASTEST
@@ -143,8 +138,7 @@ class UploadedTiles:
         tile = self._tiles[upload.fragment][tile_number]
         file = TileFile.read(raw, tile)
         uplink_allowed = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
-        is_initial = bool(upload.into)  # only version 0 has a name in the store
-        allowed = ["fp32", "bf16"] if is_initial else sorted(uplink_allowed)
+        allowed = ["fp32", "bf16"] if upload.is_initial else sorted(uplink_allowed)
         if file.codec not in allowed:
             raise ValueError(f"the codec has to be {' or '.join(allowed)}, not {file.codec}")
         if state.writer is not None:  # version 0
@@ -197,7 +191,7 @@ class UploadedTiles:
 
     def _fetch_from_bucket(self, upload: UploadId, tile: Tile, name: str, digest: str) -> None:
         """Move an uploaded tile out of the bucket, and keep it if it is intact."""
-        largest_codec: Codec = "fp32" if upload.into else self._uplink
+        largest_codec: Codec = "fp32" if upload.is_initial else self._uplink
         body = self._blobs.get(name, tile.file_bytes(largest_codec))
         if body is None:
             return
@@ -229,7 +223,9 @@ class UploadedTiles:
         with self._lock:
             if upload.number in self._uploads:
                 return self._uploads[upload.number]
-            state = _UploadState(TileWriter(self._blobs, upload.into) if upload.into else None)
+            state = _UploadState(
+                TileWriter(self._blobs, upload.into) if upload.is_initial else None
+            )
             if upload.number not in self._dropped:
                 self._uploads[upload.number] = state
             return state
