@@ -4,7 +4,7 @@ The run's files are in a *store* (a folder or a bucket). They include its *log*,
 of all merges and decisions, which only one syncer at a time may write. `start` creates these parts:
 
     1. the log's writer   `acquire_run` takes over the run, and reads its log
-    2. `Context`          the threads (`threads.py`), and what else all parts share
+    2. `Context`          the threads (`threads.py`), and the other objects that all parts share
     3. `SyncerDriver`     connects the state machine that makes all decisions to the other parts
     4. `RunMonitor`       the cost, the status, and the checks that run every second
     5. `ApiServer`        serves the learners and the dashboard
@@ -78,7 +78,8 @@ class SyncerService:
     def start(self) -> Address:
         """Take over the run and listen. Raises SyncerError, StoreError, AccessError or OSError."""
         assert not self._is_running, "a service is started once"
-        config, options = self.settings.service, self.options  # the [service] table
+        config = self.settings.service  # the run file's [service] table
+        options = self.options
         if options.tls is None:
             refuse_plain_listener(config.host)  # without TLS, only loopback is allowed
         # If the port is taken, fail before displacing the syncer that has it.

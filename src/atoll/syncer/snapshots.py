@@ -108,9 +108,8 @@ class Snapshots:
             self._num_merges = 0
             self._last_began_s = state.now_s
             self._last_entry = entry_id.entry
-            workers.submit(
-                workers.snapshot, self._fold_and_write, self._capture(self._run, entry_id)
-            )
+            capture = self._capture(self._run, entry_id)
+            workers.submit(workers.snapshot, self._fold_and_write, capture)
 
     def _is_due(self, state: SyncerState, entry_id: EntryId) -> bool:
         """Whether any of the reasons for a new snapshot applies."""

@@ -24,8 +24,8 @@ MAX_NEW_IN_ALL = 16384
 """The limit on new connections from all addresses. Each may fill buffers of about 1 MB."""
 MAX_NEW_FOR_STRANGERS = 256
 """Replaces `MAX_NEW_IN_ALL` for strangers. Each connection costs a TLS handshake on the thread that
-makes the syncer's decisions, and this limit allows about 25 a second (256 per
-`accept.HEAD_S`). With more than 64 addresses, `MIN_NEW_PER_STRANGER` raises the limit.
+makes the syncer's decisions, and this limit allows about 25 a second (256 per `accept.HEAD_S`).
+With more than 64 addresses, `MIN_NEW_PER_STRANGER` raises the limit.
 """
 MIN_NEW_PER_STRANGER = 4
 """The smallest limit for one stranger. With 1, a test of the port would lock a new site out."""
@@ -85,8 +85,8 @@ class NewConnections:
         return max(1, min(MAX_NEW, share))
 
     def close_if_new(self, protocol: web.RequestHandler, number: int) -> None:
-        """Close a connection that hasn't shown a pass in time. If a merger has the connection, it
-        is only no longer counted: mergers close their own connections.
+        """Close a connection that hasn't shown a pass in time. For a handed connection, this only
+        ends the counting: mergers close their own connections.
         """
         self._handed.pop(number, None)
         if protocol in self._hosts:
