@@ -28,7 +28,7 @@ SWEEP_S = 1.0
 """How often the limits are checked, and the status is recorded."""
 
 
-class RunMonitor:
+class SyncerMonitor:
     """Watches the run that `driver` serves. `on_fatal` stops the service with an error.
 
     The cost continues from `usage`, the total in the run's log. `earlier` is the work and cost from

@@ -6,7 +6,7 @@ of all merges and decisions, which only one syncer at a time may write. `start` 
     1. the log's writer   `acquire_run` takes over the run, and reads its log
     2. `Context`          the threads (`threads.py`), and the other objects that all parts share
     3. `SyncerDriver`     connects the state machine that makes all decisions to the other parts
-    4. `RunMonitor`       the cost, the status, and the checks that run every second
+    4. `SyncerMonitor`    the cost, the status, and the checks that run every second
     5. `ApiServer`        serves the learners and the dashboard
 
 The *mergers* do the tensor work. The driver starts them (`_start_mergers`) once it knows how the
@@ -41,7 +41,7 @@ from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.log_thread import LogThread
 from atoll.syncer.merger import MergerFailed, MergerLost
 from atoll.syncer.merger.pool import MergerPool, PoolOptions
-from atoll.syncer.monitor import RunMonitor
+from atoll.syncer.monitor import SyncerMonitor
 from atoll.syncer.notes import Notes
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.recovery import recover
@@ -62,7 +62,7 @@ class SyncerService:
     # `start` sets these.
     address: Address
     driver: SyncerDriver
-    monitor: RunMonitor
+    monitor: SyncerMonitor
     _api: ApiServer
 
     def __init__(self, settings: SyncerSettings, options: SyncerOptions) -> None:
@@ -186,7 +186,7 @@ class SyncerService:
             snapshot = recovered.snapshot
         phase_times = load_status(context.log.blobs).get("times", {})
         self.driver = SyncerDriver(context, phase_times, snapshot, self._start_mergers)
-        self.monitor = RunMonitor(self.driver, usage, self.options.earlier, self._fail)
+        self.monitor = SyncerMonitor(self.driver, usage, self.options.earlier, self._fail)
         self.driver.on_phase = self.monitor.board.save
         self._api = ApiServer(self.driver, self.monitor, self.options)
         context.control.start()

@@ -26,7 +26,7 @@ from atoll.syncer.api.mailbox import SyncerMailbox
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.api.tile_gate import TileGate
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.monitor import RunMonitor
+from atoll.syncer.monitor import SyncerMonitor
 from atoll.syncer.options import SyncerOptions
 
 log = logging.getLogger("atoll.syncer")
@@ -44,7 +44,9 @@ class ApiServer:
     then `close_connections`.
     """
 
-    def __init__(self, driver: SyncerDriver, monitor: RunMonitor, options: SyncerOptions) -> None:
+    def __init__(
+        self, driver: SyncerDriver, monitor: SyncerMonitor, options: SyncerOptions
+    ) -> None:
         self._context = driver.context
         self._options = options
         self._connections = Connections()
