@@ -107,12 +107,13 @@ def _output_path(label: str, path: PurePosixPath) -> PurePosixPath:
 def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) -> list[str]:
     """Remove a stopped part from its place, except for the command's files that weren't fetched.
 
-    `nodes` says what was fetched; None means that nothing was meant to be. Returns a sentence for
-    each folder in which files remain. Raises EngineError.
+    `nodes` says what was fetched. Pass None if no download was wanted: then the log is deleted
+    without a copy, and the command's files stay. Returns a sentence for each folder in which files
+    remain. Raises EngineError.
     """
-    if nodes is None:  # nothing was to be fetched
+    if nodes is None:
         for files in engine.files(name):
-            files.delete_fetched([LOG])
+            files.delete_fetched([LOG])  # this deletes whatever it is given
     for node in nodes or ():
         # A file that wasn't fetched keeps its whole checkpoint or folder on the machine.
         staying = {
@@ -157,7 +158,9 @@ class OutputFolder:
         self._run = run
         self._say = say
         self._origin_text = json.dumps({"run": run, "run_id": run_id})
-        """The text of the folder's `atoll.json` (ORIGIN), until `close` removes the run's ID."""
+        """The text of the marker file `ORIGIN` (`atoll.json`), by which a repeated `atoll down`
+        recognizes the folder. `close` removes the run's ID from it, so that it no longer matches.
+        """
         self.root = next(path for path in numbered_paths(f"{run}-output") if self._may_use(path))
 
     def _may_use(self, path: Path) -> bool:
@@ -195,7 +198,9 @@ class OutputFolder:
                 delete_file(self.root / node.written[file])
             self._download(node, logs)
         for node in nodes:
-            self._download(node, [file for file in _results(node) if file.num_bytes < LARGE_BYTES])
+            self._download(
+                node, [file for file in _wanted_files(node) if file.num_bytes < LARGE_BYTES]
+            )
         # Take large files from the site that wrote one last, because it has trained the longest.
         main_site = max(parts, key=_last_large_write_s, default=())
         self._download_large_files(main_site)
@@ -207,12 +212,14 @@ class OutputFolder:
 
     def _download_large_files(self, site: Sequence[Node]) -> None:
         """Download a site's large files that are in a wanted checkpoint, or in no checkpoint."""
-        wanted = {None, *self._wanted_checkpoints(site)}  # None: not in a checkpoint
+        wanted_checkpoints = self._wanted_checkpoints(site)
         for node in site:
-            large = _large_files(node)
-            self._download(
-                node, [file for file in large if _checkpoint_of(node.written[file]) in wanted]
-            )
+            files = []
+            for file in _large_files(node):
+                checkpoint = _checkpoint_of(node.written[file])
+                if checkpoint is None or checkpoint in wanted_checkpoints:
+                    files.append(file)
+            self._download(node, files)
 
     def _wanted_checkpoints(self, nodes: Sequence[Node]) -> set[PurePosixPath]:
         """Choose one checkpoint per folder: the trainer's best, or else the newest."""
@@ -266,14 +273,14 @@ def numbered_paths(stem: str) -> Iterable[Path]:
     return (Path(stem if number == 1 else f"{stem}-{number}") for number in count(1))
 
 
-def _results(node: Node) -> list[PartFile]:
-    """The command's files, without optimizer states."""
+def _wanted_files(node: Node) -> list[PartFile]:
+    """The files that may be worth downloading: not the log, and no optimizer states."""
     files = (file for file in node.written if file.path != LOG)
     return [file for file in files if not OPTIMIZER_STATE.fullmatch(str(file.path))]
 
 
 def _large_files(node: Node) -> list[PartFile]:
-    return [file for file in _results(node) if file.num_bytes >= LARGE_BYTES]
+    return [file for file in _wanted_files(node) if file.num_bytes >= LARGE_BYTES]
 
 
 def _last_large_write_s(nodes: Sequence[Node]) -> float:

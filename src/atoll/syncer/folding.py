@@ -2,11 +2,12 @@
 
 A fragment is stored as a *chain* of files: a full copy, plus one *increment* (change of the
 weights) per merge. To *fold* it, the mergers add its increments to its full copy, and write the
-result as a new full copy.
+result as a new full copy. The *mergers* are the syncer's parts that hold the weights. A chain may
+still list increments that its full copy contains. The later ones are its *unfolded* increments.
 
 A snapshot is valid without folding, since it lists each fragment's files. So folding is skipped
 while the increments are small (`FOLD_AT`), when the syncer is stopping, and when the disk has no
-room. Everything here blocks, and runs on a worker.
+room. Everything here blocks, and runs on a worker thread.
 """
 
 from __future__ import annotations
@@ -61,9 +62,9 @@ class Folding:
             if self._context.workers.stopping.is_set():
                 break
             try:
-                full = self._fold(fragment, result.chains)
-                result.new_copies.append(full)
-                result.chains[fragment] = chains[fragment].folded(full)
+                full_copy = self._fold(fragment, result.chains)
+                result.new_copies.append(full_copy)
+                result.chains[fragment] = chains[fragment].folded(full_copy)
             except (MergerFailed, StoreError) as error:
                 result.trouble = (
                     f"can't write a full copy of the model, so the run's files grow: {error}"
@@ -73,15 +74,13 @@ class Folding:
     def _is_worth_folding(self, chains: dict[int, Chain]) -> bool:
         """Whether any fragment's increments have grown large, compared with a full copy of it."""
         tiles = self._layout.tiles
-        increments_bytes = {
-            fragment: sum(increment.num_bytes for increment in chains[fragment].needed[1:])
-            for fragment in chains
-        }
-        # Fold earlier if the increments crowd the disk, or late learners must download them all.
-        is_crowded = sum(increments_bytes.values()) > DISK_SHARE * self._store.free_bytes()
+        unfolded_bytes = {fragment: _unfolded_bytes(chain) for fragment, chain in chains.items()}
+        # Normally, wait until the increments are `FOLD_AT` times as large as a copy. Fold earlier
+        # if they crowd the disk, or are in a bucket, from which late learners download them all.
+        is_crowded = sum(unfolded_bytes.values()) > DISK_SHARE * self._store.free_bytes()
         ratio = 1 if is_crowded or self._context.in_bucket else FOLD_AT
         return any(
-            increments_bytes[fragment] >= ratio * bytes_of(tiles[fragment], "fp32")
+            unfolded_bytes[fragment] >= ratio * bytes_of(tiles[fragment], "fp32")
             for fragment in chains
         )
 
@@ -90,7 +89,8 @@ class Folding:
         try:
             return self._fold_if_room(fragment, chains)
         except (MergerFailed, DiskFull) as error:
-            if isinstance(error, MergerFailed) and error.code != FULL:  # not a full disk
+            is_disk_full = isinstance(error, DiskFull) or error.code == FULL
+            if not is_disk_full:
                 raise
         self._store.make_room()
         return self._fold_if_room(fragment, chains)
@@ -100,9 +100,10 @@ class Folding:
         leaves room for two more rounds of increments.
         """
         tiles = self._layout.tiles[fragment]
-        # Each merger also writes a parity file, which is about the size of one tile.
-        parity_sized = tiles[: len(self._mergers.mergers)]
-        copy_bytes = bytes_of([*tiles, *parity_sized], "fp32")
+        # A copy has one file for each tile (piece) of the fragment. Each merger adds a parity file
+        # of about one tile's size, from which a lost tile can be restored.
+        num_mergers = len(self._mergers.mergers)
+        copy_bytes = bytes_of([*tiles, *tiles[:num_mergers]], "fp32")
         two_rounds_bytes = sum(
             increment.num_bytes for chain in chains.values() for increment in chain.increments[-2:]
         )
@@ -115,3 +116,9 @@ class Folding:
         # `ALL` marks a full copy, as opposed to an increment.
         name = self._context.log.new_name(fragment, chains[fragment].version, ALL)
         return self._mergers.fold(fragment, chains[fragment], name)
+
+
+def _unfolded_bytes(chain: Chain) -> int:
+    """The size of the increments that are newer than the chain's full copy."""
+    _full_copy, *unfolded = chain.needed
+    return sum(increment.num_bytes for increment in unfolded)

@@ -39,7 +39,8 @@ class Fragment:
     published_s: float = 0.0
     """When that version was published."""
     changed_in_news: int = 1
-    """The number of the first `News` message that includes the current state (see `news.py`)."""
+    """The syncer sends numbered `News` messages to the learners (`news.py`). This is the number of
+    the first one that includes the fragment's current state."""
     merged_tokens: int = 0
     """The tokens in all merges of this fragment."""
     merged_length: int = 0
@@ -47,7 +48,7 @@ class Fragment:
     last_merged: dict[str, LastMerged] = field(default_factory=dict)
     """The last merged pseudo-gradient of each learner, by the learner's name."""
     data_lead_steps: dict[str, float] = field(default_factory=dict)
-    """How many steps each dataset is ahead of its share of the model (`workload/shares.py`)."""
+    """How many steps each dataset is ahead of the slowest (`workload/share_weights.py`)."""
 
     round: Round | None = None
     """The open round, if there is one."""
@@ -56,8 +57,9 @@ class Fragment:
     calls: list[tuple[int, float]] = field(default_factory=list)
     """The number and the start time of each of the last few rounds, oldest first."""
     recent_link_intervals: list[int] = field(default_factory=lambda: [0])
-    """For each recent call, the longest sync interval in steps that the links needed until the next
-    call. The last entry may still grow."""
+    """The *sync interval* is the number of training steps between two merges of a fragment. Slow
+    network links make it longer. For each recent call, this has the longest interval that the links
+    needed before the next call. So the last entry may still grow."""
     fallback: dict[str, PseudoGradient] = field(default_factory=dict)
     """Late pseudo-gradients that wait for the next round, by learner."""
     last_refusal: str = ""
@@ -93,7 +95,7 @@ class Fragment:
 
     @property
     def needed_steps(self) -> int:
-        """The most steps that the links have needed for one of its recent rounds."""
+        """The longest sync interval that the network links have needed in its recent rounds."""
         return max(self.recent_link_intervals)
 
     @property
@@ -106,14 +108,17 @@ class Fragment:
         self.round = self.merge = None
         self.retry_at_s, self.retry_pause_s = NEVER, 0.0
         self.fallback = {}
-        self.in_last_round = self.final
+        self.in_last_round = self.final  # an unfinished last round has to begin again
 
     def has(self, id: PseudoGradientId) -> bool:
         """Whether this pseudo-gradient is waiting here or is being merged."""
         return any(kept.id == id for kept in self.pseudo_gradients_of(id.learner))
 
     def has_merged(self, id: PseudoGradientId) -> bool:
-        """Whether the work of this pseudo-gradient is merged, perhaps as part of a newer one."""
+        """Whether the work of this pseudo-gradient is merged, perhaps as part of a newer one.
+
+        A learner gets a new `incarnation` each time it joins, so numbers only compare within one.
+        """
         last_merged = self.last_merged.get(id.learner)
         return bool(
             last_merged

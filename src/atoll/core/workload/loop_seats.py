@@ -121,7 +121,7 @@ def update(
         _record_seat(state, oldest, number, work_before_loop, out, runs_to_own_end=True)
     if is_sliced:
         reserved = _reserved_seats(state, settings, run)
-        reslicing.divide(state, settings, members, reserved, last_position(state), out)
+        reslicing.reslice_if_needed(state, settings, members, reserved, last_position(state), out)
     for member in members:
         slices.note_current_slice(state, member, is_sliced=is_sliced)
 

@@ -1,15 +1,20 @@
 """Decides when the sites get new slices of each batch, and from which sample on.
 
-Scripts that Atoll can't shorten all draw the same batches, and each trains on a *slice* of every
-batch (`slices.py`). A `Slicing` fixes the slice of each *seat*, a site's number in the run, from
-one *position* in the shared order of samples. `loop_seats.py` calls `divide` about once a second,
-which logs a new slicing in two cases:
+If Atoll can't shorten a script's training loop, all sites draw the same batches, and each trains on
+a *slice* of every batch (`slices.py`). A *seat* is a site's number in the run, and a *position*
+counts samples in the order that all sites share. A `Slicing` fixes every seat's slice from one
+position on. For example, with batches of 32: "from position 960, seat 0 takes 22, and seat 1 10".
+
+`loop_seats.py` calls `reslice_if_needed` about once a second. It logs a new slicing in two cases:
 
 - A site has joined or left, so the seats have changed.
 - The sites' measured speeds show that other slices would be clearly faster (`_faster_slices`).
 
 A new slicing begins beyond every batch that any site has drawn (`_first_undrawn`), so no sample is
 dealt twice. `slice_sizes.py` computes how large its slices are.
+
+Of each running site, this module reads its `member` (what it has reported), its `plan` (its batch
+sizes), and its `life` (its present slice, and since when its steps with that slice are timed).
 """
 
 from __future__ import annotations
@@ -42,18 +47,18 @@ between epochs, and the timed steps may include such a pause at only one site.
 """
 
 
-def divide(
+def reslice_if_needed(
     state: WorkloadState,
     settings: ProtocolSettings,
     members: Sequence[MemberView],
     reserved: Sequence[int],
-    end: float,
+    end_position: float,
     out: Recorder,
 ) -> None:
     """Log a new slicing if the seats have changed, or if their speeds call for other slices.
 
-    `members` are the running loops, `reserved` are the seats kept for sites to come, and
-    `end` is the position at which the loops end.
+    `members` are the sites whose loops run, `reserved` are the seats kept for sites to come, and
+    `end_position` is where the loops end.
     """
     if any(map(_may_be_training_unseen, members)):
         return  # nobody knows how far its loader has drawn
@@ -62,32 +67,34 @@ def divide(
     plans = [state.plan_of(member) for member in members]
 
     # Seats count as equally fast until every one has been timed.
-    sample_times_s = {number: _sample_time_s(state, member) for number, member in by_seat.items()}
+    sample_times_s = {seat: _sample_time_s(state, member) for seat, member in by_seat.items()}
     are_all_timed = not reserved and all(sample_times_s.values())
     if not are_all_timed:
         sample_times_s = dict.fromkeys(seats, 1.0)
 
     # A slicing has to begin where a batch begins at every site, whatever its batch size.
     batch_sizes = [plan.job.global_batch_size for plan in plans]
-    period, alignment = min(batch_sizes), math.lcm(*batch_sizes)
+    alignment = math.lcm(*batch_sizes)
     first_sample = round_up(_first_undrawn(state, settings, members), alignment)
+    period = min(batch_sizes)  # the pattern of slices repeats after this many samples
 
     old_seats = sorted(state.loops.slicings[-1].slices) if state.loops.slicings else []
     if old_seats != seats:
         slices = slices_by_seat(seats, sample_times_s, plans)
     elif are_all_timed and (
-        faster := _faster_slices(state, by_seat, sample_times_s, first_sample, end)
+        faster := _faster_slices(state, by_seat, sample_times_s, first_sample, end_position)
     ):
         slices = faster
     else:
         return
 
-    # A seat that comes back first trains the slices that it had missed. Meanwhile the seats that
-    # stayed divide the new batches without it, so that all loops end together.
-    staying = [number for number in seats if number in old_seats]
-    returning = [number for number in by_seat if number not in old_seats]
-    backlog = max((work_left(state, number, first_sample) for number in returning), default=0.0)
-    if backlog and any(number in by_seat for number in staying):
+    # A seat that comes back first trains its backlog: the samples of its old slices that it has
+    # missed. Meanwhile the seats that stayed divide the new batches, so all loops end together.
+    staying = [seat for seat in seats if seat in old_seats]
+    returning = [seat for seat in by_seat if seat not in old_seats]
+    backlog = max((work_left(state, seat, end=first_sample) for seat in returning), default=0.0)
+    has_staying_site = any(seat in by_seat for seat in staying)  # not only reserved seats
+    if backlog and has_staying_site:
         # Each staying seat trains about as many samples as the backlog has, in whole batches.
         caught_up_at = first_sample + math.ceil(backlog * len(staying) / alignment) * alignment
         meanwhile = Slicing(first_sample, period, slices_by_seat(staying, sample_times_s, plans))
@@ -114,7 +121,7 @@ def _faster_slices(
     by_seat: dict[int, MemberView],
     sample_times_s: dict[int, float],
     first_sample: int,
-    end: float,
+    end_position: float,
 ) -> dict[int, BatchSlice] | None:
     """New slices for the same seats from `first_sample` on; None unless they are clearly faster.
 
@@ -123,23 +130,24 @@ def _faster_slices(
     """
     old, seats = state.loops.slicings[-1].slices, sorted(by_seat)
     have_all_adopted = all(state.life_of(by_seat[seat]).batch_slice == old[seat] for seat in seats)
-    if not have_all_adopted or first_sample >= end:
+    if not have_all_adopted or first_sample >= end_position:
         return None
     members = by_seat.values()
     plans = [state.plan_of(member) for member in members]
 
     # First, the speeds alone must justify a change. The fewer steps were timed, the more a pause
-    # may have distorted them, and the larger the gain has to be.
+    # may have distorted them, and the larger the gain has to be. After 10 timed steps, a pause of
+    # 10 makes one of two equal sites seem half as fast, and new slices seem 1.5 times as fast.
     num_timed = min(member.step - state.life_of(member).timing_from_step for member in members)
-    min_gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_timed / 2)  # two sites would halve the pause
+    min_gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_timed / 2)
     by_speed = slices_by_seat(seats, sample_times_s, plans)
     if slowest_time(old, sample_times_s) < min_gain * slowest_time(by_speed, sample_times_s):
         return None
 
     # Second, the gain must remain with each seat's backlog: its samples before `first_sample`, as
     # a fraction of all samples after it.
-    remaining = end - first_sample
-    backlogs = {seat: work_left(state, seat, first_sample) / remaining for seat in seats}
+    remaining = end_position - first_sample
+    backlogs = {seat: work_left(state, seat, end=first_sample) / remaining for seat in seats}
     new = slices_by_seat(seats, sample_times_s, plans, backlogs)
     old_time = slowest_time(old, sample_times_s, backlogs)
     new_time = slowest_time(new, sample_times_s, backlogs)
@@ -152,14 +160,16 @@ def _first_undrawn(
     """A position that no loader will have reached before it hears of a new slicing."""
     if not state.loops.slicings:
         return 0
-    positions = [position_of(state, number) for number in state.seats.taken]
-    positions += [seat.end.position for seat in state.seats.taken.values() if seat.end]
+    positions = [position_of(state, seat) for seat in state.seats.taken]
+    loop_ends = [taken.end for taken in state.seats.taken.values()]  # None if it hasn't ended
+    positions += [loop_end.position for loop_end in loop_ends if loop_end]
     for member in members:
-        number, sliced = state.sites[member.name].seat, member.report.received.sliced
-        if next_slicing(state, number) is None:  # it has no slices to draw
+        seat = state.sites[member.name].seat
+        if next_slicing(state, seat) is None:  # it has no slices to draw
             continue
         # Its loader has prefetched, and goes on drawing until the next heartbeat has been applied.
-        drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
+        loop_progress = member.report.received.sliced  # None until it trains on slices
+        drawn = max(loop_progress.drawn if loop_progress else 0, position_of(state, seat))
         steps_per_heartbeat = settings.beat_s / member.step_s if member.step_s else 0
         step_samples = state.length.step_work_of(state.plan_of(member))
         positions.append(drawn + math.ceil(DELAY_STEPS + steps_per_heartbeat) * step_samples)
@@ -170,8 +180,10 @@ def _sample_time_s(state: WorkloadState, member: MemberView) -> float:
     """How long a sample takes at this site, up to a factor; 0 if its steps aren't timed yet."""
     life = state.life_of(member)
     num_steps = member.step - life.timing_from_step
-    has_time_passed = member.stepped_s > life.timing_from_s  # up to its last step
+    last_step_at_s = member.stepped_s
+    has_time_passed = last_step_at_s > life.timing_from_s
     if num_steps < FEWEST_STEPS or not has_time_passed or member.has_stopped:
         return 0.0
-    step_size = state.plan_of(member).assignment.step_size
-    return (member.stepped_s - life.timing_from_s) / num_steps / (step_size * life.batch_slice.size)
+    whole_step_samples = state.plan_of(member).assignment.step_size
+    step_samples = whole_step_samples * life.batch_slice.size  # `size` is a fraction of the batch
+    return (last_step_at_s - life.timing_from_s) / num_steps / step_samples

@@ -1,6 +1,8 @@
 """Weights a merge by the datasets' shares of the run (`shares.py`), and not by the sites' speeds.
 
-`weigh` decides two things for each merge:
+If the sites have different kinds of data, the model would mostly learn the fastest site's. So each
+dataset has a *share*: the fraction of the model's training that should come from it. A merge
+averages the sites' *pseudo-gradients* (their changes to the weights), and `weigh` decides:
 
 1. How many of a site's steps count (`_limit_leads`): no dataset may get more than one round's steps
    ahead of the slowest. Further steps are scaled away, and don't use up the run's length.
@@ -19,6 +21,8 @@ So the run takes as long as its slowest dataset needs. Fast sites don't wait. Wh
 next version, they subtract all the work that they sent, including the part that didn't count.
 
 A *key* identifies a dataset (`shares.data_key`). Sites with the same dataset have the same key.
+Steps of different sizes are made comparable by `relative_step_size`: one with half the samples of a
+full step counts as half a step.
 """
 
 from __future__ import annotations
@@ -60,31 +64,34 @@ def weigh(
     """Scale the terms of a merge (one for each pseudo-gradient) by the shares of their data.
 
     A merge is the mean of `term.scale` times each pseudo-gradient, weighted by `term.weight`. Here
-    all weights become equal, and the scales carry the shares. The result also has the fragment's
-    new `leads`: how many steps each dataset is ahead of the slowest.
+    all weights become equal, and the scales carry the shares. A term arrives with a scale below 1
+    if its work is discounted already, as after an outage, and keeps that factor.
+
+    The result also has the fragment's new `leads`: how many steps each dataset is ahead of the
+    slowest. They come back as `fragment.data_lead_steps` in its next merge.
     """
-    keys = data_keys(state, run)
-    with_share = [term for term in terms if term.learner in keys]
-    if not with_share:
+    key_by_site = data_keys(state, run)
+    with_share = [term for term in terms if term.learner in key_by_site]
+    if not with_share:  # the terms and the leads stay as they are
         return Weighed(tuple(terms), tuple(fragment.data_lead_steps.items()))
     shares = shares_of(state, settings, run)
     # Add up the steps that each dataset offers. A dataset with a third of the largest share needs
     # a third of the steps to keep up, so each of its steps is offered as three.
     offered = dict.fromkeys(shares, 0.0)
-    largest = max(shares.values())
+    largest_share = max(shares.values())
     for term in with_share:
-        key = keys[term.learner]
+        key = key_by_site[term.learner]
         steps = term.pseudo_gradient.steps * relative_step_size(state, term.learner)
-        offered[key] += steps * term.scale * largest / shares[key]
+        offered[key] += steps * term.scale * largest_share / shares[key]
     limited = _limit_leads(state, settings, run, fragment, offered)
 
     weight_per_step = step_weight(state, settings, run)
     boosts = _loss_boosts(state, run, shares)
-    # These terms keep their total weight, so the guests' part of the merge is unchanged.
+    # These terms keep their total weight, so untrusted guests keep their part of the merge.
     weight = math.fsum(term.weight for term in with_share) / len(with_share)
 
     def scaled(term: MergeTerm) -> MergeTerm:
-        key = keys.get(term.learner)
+        key = key_by_site.get(term.learner)
         if key is None:  # a guest, or a site without a share for now
             return term
         fraction_counted = limited.counted[key] / offered[key]
@@ -122,13 +129,14 @@ def _limit_leads(
     """
     old_leads = {key: fragment.data_lead_steps.get(key, 0.0) for key in offered}
     reachable = {key: old_leads[key] + offered[key] for key in offered}
-    keys = data_keys(state, run)
+    key_by_site = data_keys(state, run)
     # Resting sites have trained all that their data needs, so nobody waits for them.
-    finished = {keys.get(name) for name in state.resting}
+    finished = {key_by_site.get(name) for name in state.resting}
     unfinished = [steps for key, steps in reachable.items() if key not in finished]
     slowest = min(unfinished, default=max(reachable.values()))
     round_steps = settings.interval_steps(fragment.version, fragment.needed_steps)
-    # While some data is absent, no lead may grow: one unopposed round can undo a site's classes.
+    # While all sites of a dataset are away, no lead may grow: a single round on only the other
+    # datasets can make the model forget what it has learned from that one.
     limit = slowest + (0 if absent_sites(state, settings, run) else round_steps)
     counted = {key: min(offered[key], max(0.0, limit - old_leads[key])) for key in offered}
     leads = {key: max(0.0, old_leads[key] + counted[key] - slowest) for key in offered}
@@ -140,21 +148,22 @@ def _loss_boosts(
 ) -> dict[str, float]:
     """A factor for each dataset's work, proportional to the square of its recent loss.
 
-    Adam makes all sites' steps equally long, so a merge is like a vote in which the largest share
-    wins every conflict. The boost gives more say to data that the model fits badly. Weighted by the
-    shares, the factors average 1. Shares from the run file get no boost.
+    Adam normalizes gradients, so a high loss doesn't make a site's steps any larger. Where the
+    datasets pull in opposite directions, the largest share would always win. The boost gives more
+    say to data that the model fits badly. Weighted by the shares, the factors average 1. Shares
+    from the run file get no boost.
     """
     losses = {
         data_key(name, site, run): site.losses.recent
         for name, site in expected_sites(state).items()
     }
-    are_known = all(0 < losses.get(data, 0) < math.inf for data in shares)
+    are_known = all(0 < losses.get(key, 0) < math.inf for key in shares)
     if run.shares or not (are_known and is_non_iid(state, run)):
         return dict.fromkeys(shares, 1.0)
     highest = max(losses.values())
-    boosts = {data: max(1 / MOST_BOOST, (losses[data] / highest) ** 2) for data in shares}
-    mean = math.fsum(shares[data] * boosts[data] for data in shares)
-    return {data: boost / mean for data, boost in boosts.items()}
+    boosts = {key: max(1 / MOST_BOOST, (losses[key] / highest) ** 2) for key in shares}
+    mean = math.fsum(shares[key] * boosts[key] for key in shares)
+    return {key: boost / mean for key, boost in boosts.items()}
 
 
 def step_weight(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
@@ -170,11 +179,11 @@ def step_weight(state: WorkloadState, settings: ProtocolSettings, run: RunSettin
         6 and 1            2                    3.5                 1, the limit
     """
     shares = shares_of(state, settings, run)
-    keys = data_keys(state, run)
+    key_by_site = data_keys(state, run)
     speeds = speeds_by_data(state, run)
     # The steps per second that count in the whole run, which the slowest dataset limits.
     counted_speed = min(speeds.get(key, 0.0) / share for key, share in shares.items())
     # How many steps the sites take for each that counts: 1 if no dataset is ahead.
     taken_per_counted = math.fsum(speeds.values()) / counted_speed if counted_speed else 1.0
-    most_sites_with_same_data = max(Counter(keys.values()).values())
+    most_sites_with_same_data = max(Counter(key_by_site.values()).values())
     return min(max(shares.values()) * taken_per_counted, 1 / most_sites_with_same_data)

@@ -8,7 +8,8 @@ This adds four steps to what `atoll run` does:
     4. If the site gives up, tell the syncer, so that no other site waits for it.
 
 A *part* is the syncer or one site, as `atoll up` starts it (`part.py`). The *invite* holds the
-syncer's address and the site's credentials.
+syncer's address and the site's credentials. A *relayed* site reaches the syncer through the user's
+machine. The exit codes and environment variables are defined in `common/protocol/site.py`.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ from atoll.launcher.node.site_program import SiteProgram
 from atoll.launcher.node.state import StateFile
 from atoll.launcher.node.supervisor import Supervisor
 from atoll.launcher.node.tunnel import CONNECT_S, Forward, commands_to_relay, tunnel_commands
-from atoll.launcher.node.watchdog import is_alone, why_not_start
+from atoll.launcher.node.watchdog import has_waited_too_long, why_not_start
 from atoll.threads import exit_on_crash, new_thread
 
 PROBE_S = 5.0
 """How long a site tries to reach the syncer before it reports a problem. A tunnel gets additional
 time for each of its routes.
 """
-MAX_COPY_NOTES = 5
+MAX_UPLOAD_CONFLICTS = 5
 """How many conflicts between uploaded files and the site's own are shown to the user."""
 
 log = logging.getLogger("atoll.run")
@@ -68,13 +69,13 @@ def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
     commands = _commands_for_tunnel(part, invite, local_port, node_folder)
     if commands:
         invite = replace(invite, addresses=(Address(LOOPBACK, local_port),))
-    # A relayed site reaches the syncer through the user's machine, which is one more SSH hop.
+    # Relaying through the user's machine is one more SSH hop.
     num_ssh_routes = len(commands) + (1 if part.is_relayed else 0)
     probe_s = PROBE_S + 2 * CONNECT_S * num_ssh_routes
 
     with Forward(commands) if commands else nullcontext() as tunnel:
         node = _SiteNode(part, home, invite, only_probe)
-        node.restore_state()
+        node.restore_last_heard()
         poll_or_exit = node.wait_for_syncer(tunnel, probe_s)
         if isinstance(poll_or_exit, ExitReason):
             return poll_or_exit
@@ -85,16 +86,16 @@ def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
             node.report_exit(reason)
             return reason
         log.info("the syncer answers")
-        node.report_copy_notes()
+        node.report_upload_conflicts()
         # `atoll up --continue` on an ended run: the command may only join if its new config makes
         # the run longer. Otherwise it would overwrite its earlier results.
         if part.continues and poll.status["phase"] in (FINISHING, ENDED):
-            os.environ[site.MUST_TRAIN] = "1"
+            os.environ[site.MUST_TRAIN] = "1"  # the command inherits this, and checks it on joining
 
         reason = node.supervise_command(node_folder / "run.invite")
         node.report_exit(reason)
-        # After `MISTAKE` (exit code 2), nobody restarts this site. If the run itself has told the
-        # site to exit, the syncer knows that already.
+        # `MISTAKE` means that the user has to fix something, so nobody restarts this site. If it
+        # was "sent home", the run itself has told it to exit, and the syncer knows already.
         if reason.code == site.MISTAKE and not reason.is_sent_home:
             tell_given_up(invite, part.name)
         return reason
@@ -128,8 +129,8 @@ class _SiteNode:
         self._state_file = StateFile(None if only_probe else home)
         """The part's `state.json`, which `atoll up` reads. A probe doesn't write it."""
 
-    def restore_state(self) -> None:
-        """Restore what the site knew about the run before a restart or a reboot."""
+    def restore_last_heard(self) -> None:
+        """Put the run's status, as last heard before a restart or reboot, into the state file."""
         load_last_heard(self._state_file, self._checkpoint)
 
     def wait_for_syncer(self, tunnel: Forward | None, probe_s: float) -> Poll | ExitReason:
@@ -149,18 +150,21 @@ class _SiteNode:
                 why = f"can't reach the syncer ({tunnel_error or poll.why}): {fix}"
                 if self._only_probe:
                     return ExitReason(site.PROBE_FAILED, why)
-                if is_alone(self._part, poll):
+                if has_waited_too_long(self._part, poll):
                     return ExitReason(site.MISTAKE, why)
                 if self._state_file.state.stage != "unreachable":  # warn only once
                     log.warning("%s", why)
                 self._state_file.update(stage="unreachable", why=why)
             time.sleep(0.5)
 
-    def report_copy_notes(self) -> None:
-        """Warn the user of conflicts between the uploaded files and the site's own."""
+    def report_upload_conflicts(self) -> None:
+        """Warn the user of conflicts between the uploaded files and the site's own.
+
+        Unpacking the upload has listed them in the file `COPY_NOTES`, one per line.
+        """
         with suppress(FileNotFoundError):
             text = (self._home / COPY_NOTES).read_text(errors="replace")
-            notes = text.splitlines()[:MAX_COPY_NOTES]
+            notes = text.splitlines()[:MAX_UPLOAD_CONFLICTS]
             self._state_file.update(warnings=tuple(f"this site {note}" for note in notes))
 
     def report_exit(self, reason: ExitReason) -> None:
@@ -174,7 +178,7 @@ class _SiteNode:
         part, state_file, checkpoint = self._part, self._state_file, self._checkpoint
         replace_private(invite_file, text_of(self._invite))
         checkpoint.mkdir(parents=True, exist_ok=True)
-        # This sets no time limit for joining, because downloading a large model can take hours.
+        # The command gets no time limit for joining: downloading a large model can take hours.
         line = CommandLine(shlex.split(part.table.command))
         program = SiteProgram(line, self._invite, str(invite_file), part.name, checkpoint)
         may_move = CAN_MOVE in os.environ  # the engine could restart the site on another node

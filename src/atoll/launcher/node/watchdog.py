@@ -34,7 +34,7 @@ HUNG = ExitReason(
 FROZEN = "the command was stopped: it hadn't answered the run for max_alone_s = {:g}"
 
 
-def is_alone(part: Part, poll: Poll) -> bool:
+def has_waited_too_long(part: Part, poll: Poll) -> bool:
     """Whether the syncer has been silent for longer than the part's `max_alone_s`."""
     return 0 < part.max_alone_s < poll.silent_s
 
@@ -83,7 +83,7 @@ class Watchdog:
                 return ExitReason(0, "the run has ended before this site could join")
             ended_for_s = max(now_s - self._last_unended_s, poll.silent_s)
             return HUNG if ended_for_s > SAVING_S and not node.is_writing else None
-        if is_alone(part, poll):
+        if has_waited_too_long(part, poll):
             why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
             return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
         self._last_unended_s = now_s

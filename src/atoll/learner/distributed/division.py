@@ -2,8 +2,9 @@
 
 A `Box` is the part of a tensor that a process has: some rows under FSDP, some columns under tensor
 parallelism, both on a 2-D mesh, or a range of the flattened tensor under ZeRO. Processes that have
-the same box, as under DDP, form a `Team` and split its ownership evenly. After an install, each
-owner broadcasts its values to its team.
+the same box, as under DDP, form a `Team` and split its ownership evenly. An owner handles its
+values in a *cut* (copying weights for an upload) and in an *install* (applying merged weights).
+After an install, each owner broadcasts its values to its team.
 
 A fragment of the model is transferred in *tiles*, each of which holds *spans* of one or more
 tensors (`tensors/tiles.py`). A `Slice` is what one process owns of a span. The codecs work on
@@ -188,19 +189,19 @@ class Division:
         of 300, so the first member gets 512 values, and the second 88.
         """
         # Find the range of each span that each team has, as indices in the team's box.
-        held = []
+        team_ranges = []
         team_numels = Counter[Team]()
         for tile in tiles:
             for span in tile.spans:
                 first = span.in_tensor.start
                 for box, team in teams[span.piece.name].items():
                     start, stop = box.num_before(first), box.num_before(first + span.numel)
-                    held.append((tile.number, span, start, stop, team))
+                    team_ranges.append((tile.number, span, start, stop, team))
                     team_numels[team] += stop - start
         # Assign the ranges in order. Split a range where a member's share is full.
         by_tile: list[list[Slice]] = [[] for _ in tiles]
         num_assigned = Counter[Team]()
-        for tile_number, span, start, stop, team in held:
+        for tile_number, span, start, stop, team in team_ranges:
             share = ceil_div(team_numels[team], len(team))
             while start < stop:
                 member, num_owned = divmod(num_assigned[team], share)
@@ -212,20 +213,23 @@ class Division:
 
     def portions(self, rank: int) -> list[list[Portion]]:
         """For each fragment, a process's portions of the tiles in which it owns anything."""
-        found = []
-        for tiles, of_tiles in zip(self.layout.tiles, self.slices, strict=True):
-            owned = ([part for part in slices if part.owner == rank] for slices in of_tiles)
-            pairs = zip(tiles, owned, strict=True)
-            found.append([self._portion(tile, own) for tile, own in pairs if own])
-        return found
+        by_fragment = []
+        for tiles, slices_by_tile in zip(self.layout.tiles, self.slices, strict=True):
+            portions = []
+            for tile, slices in zip(tiles, slices_by_tile, strict=True):
+                if owned := [part for part in slices if part.owner == rank]:
+                    portions.append(self._portion(tile, owned))
+            by_fragment.append(portions)
+        return by_fragment
 
     def _portion(self, tile: Tile, slices: Sequence[Slice]) -> Portion:
         """The portion of a tile that holds these slices, which have the same owner."""
         owns_all = sum(part.numel for part in slices) == sum(span.numel for span in tile.spans)
         if owns_all and len(slices) == len(tile.spans):  # as with a single process
-            whole = [Placed(part, part.span.at, part.numel) for part in slices]
+            whole = [Placed(part, at=part.span.in_tile.start, numel=part.numel) for part in slices]
             return Portion(tile, slice(0, tile.size // ALIGN), tile.size, whole)
-        # Put each slice's blocks after those of the previous slice.
+        # Put each slice's blocks after those of the previous slice. Spans are padded to whole
+        # blocks, so slices of different spans never have a block in common.
         located = [self._blocks_of(part) for part in slices]
         placed = []
         size = 0
@@ -245,7 +249,8 @@ class Division:
         first two avoid its mask, which has an item for each value.
         """
         box, span = self.boxes[part.owner][part.name], part.span
-        to_tile = span.at - span.in_tensor.start  # from an index in the tensor to one in the tile
+        # Adding this converts an index in the flattened tensor to an index in the tile.
+        to_tile = span.in_tile.start - span.in_tensor.start
         first, last = (box.position(index) + to_tile for index in (part.start, part.stop - 1))
         if last - first + 1 == part.numel:  # rows, or a part of the flattened tensor
             blocks = torch.arange(first // ALIGN, last // ALIGN + 1, device=HOST)

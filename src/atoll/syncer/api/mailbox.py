@@ -4,6 +4,10 @@ A client process writes *letters*: signed files with its newest control message 
 commands. The syncer answers with *replies*. Each invite has a folder, and each process has a
 *postbox* (a prefix of file names) in that folder. `common/protocol/letters.py` defines the format.
 
+    in/  (`IN`)        letters
+    to/  (`TO`)        replies
+    up/  (`UPLOADS`)   tiles (pieces of a learner's update), which the mergers read
+
 This module lists `in/` twice a second, reads each process's newest letter, and deletes all of its
 letters. A `LetterSender` for each process (`mailbox_sender.py`) acts on that letter, and writes the
 replies. This module also deletes files that nobody will read.
@@ -96,13 +100,16 @@ class SyncerMailbox:
 
     def _start_reading(self, folder: str, names: list[str]) -> None:
         """Start one task for each postbox in a folder that has letters and isn't being read yet."""
+        # Each letter's number and file name. Files with malformed names go under None, and are only
+        # deleted.
         by_postbox = defaultdict[Postbox | None, list[tuple[int, str]]](list)
         for name in names:
             postbox, number = postbox_in(name) or (None, 0)
             by_postbox[postbox].append((number, name))
         reading = self._context.folders[folder].reading
         for postbox, letters in by_postbox.items():
-            if postbox not in reading and len(reading) < PAGE:  # the rest wait for a later poll
+            # A folder gets as many tasks as a page of a listing has names. The rest have to wait.
+            if postbox not in reading and len(reading) < PAGE:
                 reading.add(postbox)
                 self._context.start(self._read_newest(folder, postbox, letters))
 
@@ -128,7 +135,8 @@ class SyncerMailbox:
         """Download a letter, and handle it. Each folder handles one large letter at a time."""
         body = await self._context.in_thread(postbox.folder, self._store.get, name, SMALL_BYTES)
         is_large = body == b""  # `get` returns that for a file above its size limit
-        async with self._context.folders[postbox.folder].large if is_large else nullcontext():
+        large_file_lock = self._context.folders[postbox.folder].large
+        async with large_file_lock if is_large else nullcontext():
             if is_large:
                 body = await self._context.in_thread(
                     postbox.folder, self._store.get, name, LONGEST_BYTES
@@ -155,7 +163,9 @@ class SyncerMailbox:
         signed it. Returns None if the letter is damaged, or the pass doesn't belong in this
         postbox.
         """
-        pass_ = claimed(claim_in(body), self._secret)  # `open_letter` checks this claim
+        # A letter's first line says which pass has signed it. We recompute that pass from the run's
+        # secret, and `open_letter` then checks the signature against it.
+        pass_ = claimed(claim_in(body), self._secret)
         if pass_ is None or folder_of(pass_) != postbox.folder:
             return None
         # One pass per postbox, or a sender's commands would run with another's rights.
@@ -166,6 +176,8 @@ class SyncerMailbox:
             postbox.folder, open_letter, pass_, name, body, Letter
         )
         return None if letter is None else (pass_, letter)
+
+    # ------------------------------------------------------------ old files
 
     async def _sweep(self, top: str, period_s: float) -> None:
         """Keep deleting the files under `top` that have been there for a whole period. They are
@@ -178,15 +190,16 @@ class SyncerMailbox:
             with self._context.logging_store_errors(f"look for old files in {top}"):
                 listing = await self._context.in_thread(OWN, by_folder, self._store, top)
                 for folder, names in listing.items():
-                    unclaimed = {name for name in names if not self._is_for_a_sender(name)}
-                    seen_now |= unclaimed
+                    orphans = {name for name in names if not self._is_for_a_sender(name)}
+                    seen_now |= orphans
                     with self._context.logging_store_errors(f"delete old files in {top}/{folder}"):
                         await self._context.in_thread(
-                            OWN, delete_stored, self._store, seen_before & unclaimed
+                            OWN, delete_stored, self._store, seen_before & orphans
                         )
             seen_before = seen_now
             await asyncio.sleep(period_s)
 
     def _is_for_a_sender(self, name: str) -> bool:
+        """Whether this file is in the postbox of a process that is still writing to us."""
         postbox, _ = postbox_in(name) or (None, 0)
         return postbox in self.senders
