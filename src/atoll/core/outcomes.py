@@ -88,11 +88,12 @@ def outcome_of(reason: Reason, failed: bool, may_restart: bool = False) -> SiteO
     """The outcome for a `LearnerCore` that has stopped for this reason.
 
     None if the learner left without an error before the run ended: then only the training loop
-    knows why. With `may_restart`, other failures count as crashes instead of refusals.
+    knows why. A failure without a rule of its own below is a refusal, or a crash if the caller
+    knows that a restart may help (`may_restart`).
     """
     if not failed:
         return RunEnded() if reason.code == ENDED else None
-    if reason.code in (SUSPENDED, STALLED):
+    if reason.code in (SUSPENDED, STALLED):  # stalled: the site's work isn't getting merged
         return SentHome(str(reason), reason.encoded_problem)
     if reason.code == HUNG:
         return Crashed(why=str(reason), is_hung=True)
@@ -109,10 +110,11 @@ def position_of(plan: Plan | None, own_steps: int, run_step: int) -> str:
     """
     if not own_steps:
         return ""
-    if plan is None or not plan.assignment.ends_itself:
+    if plan is None or not plan.assignment.ends_itself:  # a trainer, which the run stops
         return f"step {run_step:,} of the run"
     length = f" of {plan.job.total_steps:,}" if plan.job.total_steps else ""
-    return f"step {plan.job.steps_done + own_steps:,}{length}"
+    steps_in_checkpoint = plan.job.steps_done
+    return f"step {steps_in_checkpoint + own_steps:,}{length}"
 
 
 def decisive(outcomes: Iterable[SiteOutcome]) -> SiteOutcome | None:
@@ -131,9 +133,9 @@ def decisive(outcomes: Iterable[SiteOutcome]) -> SiteOutcome | None:
             case PartDone(is_certain=True):
                 return 3  # above a crash, which can then only have happened after training
             case Crashed():
-                return 4 if outcome.why or outcome.position else 5
+                return 4 if outcome.why or outcome.position else 5  # prefer one with details
             case PartDone():
-                return 6
+                return 6  # only inferred, so another process's crash is more credible
             case Preempted():
                 return 7
 

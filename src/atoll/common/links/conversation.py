@@ -76,8 +76,9 @@ class _Link(Enum):
 class Conversation:
     """One process's exchange of letters with the syncer. Its threads start on first use.
 
-    `ask` sends a command. `connect`, `send` and `close` implement `transport.Control`, which also
-    lists what `tell` receives.
+    `ask` sends a command. `connect`, `send` and `close` implement `transport.Control`. The threads
+    call `tell` with what happens on the control link: `LinkUp`, `LinkDown`, a frame from the
+    syncer, or an exception.
     """
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
@@ -267,7 +268,8 @@ class Conversation:
                 self._store_failed(error)
                 continue
             if body is not None:
-                self._handle_reply(open_letter(self.endpoint.pass_, name, body, Reply))
+                reply = open_letter(self.endpoint.pass_, name, body, Reply)  # checks the signature
+                self._handle_reply(reply)
             elif time.monotonic() > self._silent_since_s + SILENT_S:
                 why = explain(problems.SyncerSilent(SILENT_S), site.audience())
                 self._fail_all(LinkBrokenError(f"{self.endpoint}: {why}"))
@@ -283,6 +285,8 @@ class Conversation:
             if reply.answered and len(self._unanswered) > MAX_OPEN:
                 self._write_within(0.0)  # some commands didn't fit, and now there is room
             self._unanswered.resolve(reply.answered)
+            # The syncer only executes an operator's order, such as `stop`, if it quotes the random
+            # ticket from a reply. That prevents replays. So send such orders again, with a ticket.
             if self._unanswered.add_ticket_to_orders(reply.ticket):
                 self._write_within(0.0)
             self._silent_since_s = time.monotonic() if self._expects_reply else math.inf

@@ -9,6 +9,10 @@ Messages can be late, or come twice. Three numbers tell which ones are outdated:
 A *life* lasts from when the syncer admits the learner until it leaves. If the learner is away for
 too long, the syncer gives its data to others, forgets its pseudo-gradients, and ends that life. The
 loop keeps training, so the learner asks for a new life, and downloads every fragment again.
+
+`on_news` ignores a message that is from a replaced syncer, for another process or an earlier life,
+or malformed. Any other message is either a *refusal*, in which the syncer says why the learner
+can't take part (`_on_refusal`), or describes the run and the model's fragments (`_accept_news`).
 """
 
 from __future__ import annotations
@@ -42,8 +46,10 @@ class LearnerNews:
         self._leaving = leaving
 
     def on_news(self, news: msg.News) -> None:
-        """Validate a message from the syncer as a whole, and then accept or refuse it."""
+        """Validate a message from the syncer as a whole, and then act on it or ignore it."""
         state = self.state
+        has_asked_to_join = state.phase != APART
+        is_for_this_process = (news.learner, news.process) == (state.name, state.process)
         # The epoch rises whenever a syncer starts, so a lower one means a replaced syncer. But a
         # syncer with an old copy of the run has a low epoch too, and its refusal must get through,
         # because it tells the user what to do.
@@ -52,9 +58,9 @@ class LearnerNews:
                 f"an old syncer sent this: its epoch is {news.epoch}, the newest is {state.epoch}"
             )
             self._ignore_event("old_epoch", text)
-        elif (news.learner, news.process) != (state.name, state.process) or state.phase == APART:
+        elif not (is_for_this_process and has_asked_to_join):
             self._ignore_event("foreign", f"news for {news.learner}, process {news.process}")
-        elif news.refused:
+        elif news.refused:  # the code of the reason, such as OLD_COPY
             self._on_refusal(news)
         elif news.incarnation < max(1, state.incarnation):  # lives are numbered from 1
             self._ignore_event(
@@ -91,8 +97,9 @@ class LearnerNews:
     def _apply_news(self, news: msg.News) -> None:
         """Store what a valid, new message says, and log what the user should know."""
         state = self.state
+        # In the phase INITIAL, the syncer still needs the initial weights from one of the learners.
         state.has_run_begun = state.has_run_begun or news.phase != INITIAL
-        state.coding = news.coding
+        state.coding = news.coding  # how to compress the next pseudo-gradients
         state.initial_digest = news.initial_digest
         state.is_asked_for_initial = news.initialise and not state.has_run_begun
         if news.run.must_stop and not state.run.must_stop:
@@ -104,13 +111,21 @@ class LearnerNews:
         if news.warning and news.warning != state.warning:
             self._out.note("warning", news.warning)
         state.warning = news.warning
-        if news.phase not in (INITIAL, FINISHING, ENDED):  # at the end, keep the last verdict
+        # Whether the link is too slow for the rounds. As the run ends, keep the last answer.
+        if news.phase not in (INITIAL, FINISHING, ENDED):
             state.is_too_slow = news.is_too_slow
         self._fragments.on_news(news)
-        # Reports include this sum, so that a syncer with an old copy of the run can notice that.
-        state.versions = max(
-            state.versions, total(max(0, holding.latest) for holding in state.holdings)
-        )
+        self._update_version_sum()
+
+    def _update_version_sum(self) -> None:
+        """Keep in `state.versions` the highest sum of the fragments' version numbers so far.
+
+        The learner reports it, so that a syncer with an old copy of the run can notice that.
+        """
+        state = self.state
+        # `latest` is the newest version that the syncer has announced, or -1 if there is none.
+        version_sum = total(max(0, fragment.latest) for fragment in state.holdings)
+        state.versions = max(state.versions, version_sum)
 
     def _begin_life(self, incarnation: int) -> None:
         """Forget the earlier life, and get all fragments from the syncer again.
@@ -120,13 +135,15 @@ class LearnerNews:
         """
         state = self.state
         if state.incarnation:
-            state.own_weights.status = UNUSED  # training has changed them, so download the model
+            # Training has changed the weights that the script loaded, so they can no longer stand
+            # in for a download of the initial weights.
+            state.own_weights.status = UNUSED
             self._out.note(
                 "new_life", "joining again from the run's current model; unmerged work is dropped"
             )
         self._fragments.start_over()
         state.incarnation, state.news_number = incarnation, 0
-        self._reporter.is_due = True
+        self._reporter.is_due = True  # report to the syncer without waiting for a heartbeat
         state.run = state.run._replace(leases=())  # the old life's data has gone to other sites
         state.steps_before, state.tokens_before = state.loop.step, state.loop.tokens
 

@@ -3,16 +3,18 @@
 A *plain loop* is a script that decides itself how many steps it takes. Its planned length may be
 Atoll's guess, and the script may stop early. So the length comes from the best source there is:
 
-    1. the config, while no loop has contradicted it       `is_length_as_planned`, `planned_work`
-    2. otherwise the loops that have ended                 `ends_of`, `own_length_by_ends`
-    3. until one has, the running loops plus one round     `round_ahead`
+    1. the config, while no loop has contradicted it     `is_length_as_planned`, `planned_work`
+    2. otherwise the loops that have ended               `ends_of`, `work_judging_by_ends`
+    3. until one has, the running loops plus one round   `work_one_round_ahead`
 
 Only *whole* loops are a guide while they run: those that the run lets take all of their steps.
 Other loops only train what a lost site has left undone (`loop_seats.py`).
 
-Each loop has a *seat*, its number in the run. *Work* is usually counted in samples (`length.py`).
-Loops that train on slices of the same batches end at a *position* in their shared order of samples
-(`last_position`). `loops.py` works out from these lengths what each seat still has to train.
+Each loop has a *seat*, its number in the run. Its length is an amount of *work*, which is usually
+counted in samples (`length.py`). But *sliced* loops, which each train on a slice of the same
+batches, all end at one *position* in their shared order of samples (`last_position`).
+
+`loops.py` chooses among the three sources, and works out what each seat still has to train.
 """
 
 from __future__ import annotations
@@ -42,8 +44,9 @@ def planned_work(state: WorkloadState, seat: Seat) -> int:
 def ends_of(state: WorkloadState) -> list[LoopEnd]:
     """The loop ends that show how long the run is.
 
-    Early ends are ignored if any loop has reached its planned end: those loops only left work
-    undone.
+    An end is *early* if the loop didn't take the steps in its config. An error may have caused
+    that, so such an end is only *final* once the site's command has succeeded. Early ends are
+    ignored if any loop has reached its planned end: those loops only left work undone.
     """
     ends = [seat.end for seat in state.seats.taken.values() if seat.end and seat.end.is_final]
     return [end for end in ends if not end.is_early] or ends
@@ -51,11 +54,11 @@ def ends_of(state: WorkloadState) -> list[LoopEnd]:
 
 def is_length_as_planned(state: WorkloadState) -> bool:
     """Whether the loops have a planned length, and no loop has ended early or run past it."""
-    ends = ends_of(state)
-    ended = (seat for seat in state.seats.taken.values() if seat.end in ends)
-    if not state.length.work_in_configs:
+    if not state.length.work_in_configs:  # no config gives a length
         return False
-    if not all(_has_planned_length(state, seat) for seat in ended):
+    ends = ends_of(state)
+    ended_seats = (seat for seat in state.seats.taken.values() if seat.end in ends)
+    if not all(_has_planned_length(state, seat) for seat in ended_seats):
         return False
     return not any(_has_overrun(state, member) for member in whole_loops(state))
 
@@ -63,7 +66,12 @@ def is_length_as_planned(state: WorkloadState) -> bool:
 def _has_overrun(state: WorkloadState, member: MemberView) -> bool:
     """Whether a running loop is clearly past its planned steps: by one step, and about 5%."""
     planned_steps = state.seat_of(member).plan.job.total_steps
-    return ENOUGH * (member.own_steps - 1) > planned_steps
+    return _is_clearly_past(member.own_steps - 1, planned_steps)
+
+
+def _is_clearly_past(reached: int, planned: int) -> bool:
+    """Whether `reached` exceeds `planned` by more than the 5% or so that a config may be off."""
+    return ENOUGH * reached > planned
 
 
 def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
@@ -72,17 +80,20 @@ def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
     return not seat.end.is_early or seat.end.work == planned_work(state, seat)
 
 
-def share_of_leader(state: WorkloadState) -> float | None:
+def furthest_fraction_done(state: WorkloadState) -> float | None:
     """How far the furthest whole loop has come, from 0 to 1; None if no whole loop is running."""
-    shares = [
+    fractions = [
         member.own_steps / max(1, state.seat_of(member).plan.job.total_steps)
         for member in whole_loops(state)
     ]
-    return min(1.0, max(shares)) if shares else None
+    return min(1.0, max(fractions)) if fractions else None
 
 
-def own_length_by_ends(state: WorkloadState, seat: Seat) -> float:
-    """The length of a loop over a seat's own data, once the config has turned out wrong."""
+def work_judging_by_ends(state: WorkloadState, seat: Seat) -> float:
+    """The length of a loop over a seat's own data, once the config has turned out wrong.
+
+    The result is 0 if no loop has ended yet.
+    """
     if seat.end is not None and seat.end.is_final:
         return seat.end.work
     # This seat's loop is still running, so estimate its length from the loops that have ended.
@@ -106,7 +117,7 @@ def _length_ratio(state: WorkloadState, seat: Seat, other: Seat) -> float:
     return max(1.0, size / other_size) if other_size else 1.0
 
 
-def round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
+def work_one_round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
     """The work that seat `number` would have if it were a round (H steps) ahead of the furthest
     whole loop; infinite if no whole loop is running.
     """
@@ -115,7 +126,8 @@ def round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -
     for member in whole_loops(state):
         other = state.seat_of(member)
         step_work = state.length.step_work_of(state.plan_of(member))
-        work = other.work_before_loop + (member.own_steps + settings.H) * step_work
+        work_before_restart = other.work_before_loop
+        work = work_before_restart + (member.own_steps + settings.H) * step_work
         amounts.append(work * _length_ratio(state, seat, other))
     return max(amounts, default=math.inf)
 
@@ -123,17 +135,19 @@ def round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -
 def last_position(state: WorkloadState) -> float:
     """Where sliced loops end, in samples of the order that they share; infinite while unknown."""
     ends, planned = ends_of(state), state.length.work_in_configs
-    if early := [end.position for end in ends if end.is_early]:
-        return min(early)  # one machine would have stopped there
+    if early_positions := [end.position for end in ends if end.is_early]:
+        return min(early_positions)  # the script would have stopped there on a single machine
     if ends:
         return max(planned, *(end.position for end in ends))
     # No loop has ended. The config holds, unless the loops will pass its end or already have.
-    has_passed = ENOUGH * furthest_position(state, whole_loops(state)) > planned
-    if state.loops.have_begun_again or has_passed or not is_length_as_planned(state):
+    will_pass = state.loops.have_begun_again  # every loop was restarted, which lengthens the run
+    has_passed = _is_clearly_past(furthest_position(state, whole_loops(state)), planned)
+    if will_pass or has_passed or not is_length_as_planned(state):
         return math.inf
     return planned
 
 
 def furthest_position(state: WorkloadState, members: Iterable[MemberView]) -> int:
     """The highest sample position that any of these sites' seats has reached."""
-    return max([0, *(slices.position_of(state, state.sites[each.name].seat) for each in members)])
+    positions = [slices.position_of(state, state.sites[member.name].seat) for member in members]
+    return max([0, *positions])

@@ -43,10 +43,10 @@ from atoll.core.workload.loop_lengths import (
     furthest_position,
     is_length_as_planned,
     last_position,
-    own_length_by_ends,
     planned_work,
-    round_ahead,
     whole_loops,
+    work_judging_by_ends,
+    work_one_round_ahead,
 )
 from atoll.core.workload.state import WorkloadState
 from atoll.core.workload.tolerance import ENOUGH
@@ -88,7 +88,7 @@ def due_of(
             return planned_work(state, seat)
         return state.length.work_in_configs / (settings.M if kind == "marked" else 1)
     if kind == "own":
-        return own_length_by_ends(state, seat)
+        return work_judging_by_ends(state, seat)
     # All seats run the same loop. One machine would have stopped at the first of their ends.
     return min((end.work for end in ends_of(state)), default=0.0)
 
@@ -124,7 +124,7 @@ def left_in(
     if kind == "duplicate":
         return _left_of_duplicates(state, math.inf if is_end_unknown else due)
     if is_end_unknown:
-        due = round_ahead(state, settings, number)
+        due = work_one_round_ahead(state, settings, number)
     return max(0.0, due - trained_in(state, number))
 
 

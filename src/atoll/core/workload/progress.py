@@ -110,7 +110,7 @@ def fraction_to_show(state: WorkloadState, run: RunSettings, count: Count) -> fl
     if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
     # If every loop was restarted, the run lasts until the furthest one ends, whatever is merged.
-    furthest = loop_lengths.share_of_leader(state) if state.loops.have_begun_again else None
+    furthest = loop_lengths.furthest_fraction_done(state) if state.loops.have_begun_again else None
     if furthest is not None:
         return furthest
     finished = max(count.merged, count.trained - _work_under_way(state, run))

@@ -9,6 +9,17 @@ This file decides:
    in `iid.py`. They also apply if the config counts epochs over each site's own dataset.
 2. How large they are (`shares_of`): as in the run file, or else by the datasets' sizes, or else
    equal. Sites with the same dataset have one share together. Guests (untrusted sites) have none.
+3. Whether each share is being trained: which data is at no site that is here (`absent_sites`), and
+   how fast the rest is trained (`speeds_by_data`).
+
+A trusted site is in one of these situations:
+
+    the site                                        `expected_sites`   `absent_sites`
+    takes steps (LIVE)                              yes                no
+    is connected, but takes no steps (BUSY)         yes                no
+    was stopped with its part trained (resting)     yes                no
+    is unreachable, or has left and is missed       yes                if its share has no site here
+    hasn't joined yet                               no                 if a share is kept for it
 
 `share_weights.py` applies the shares to each merge, `late_data.py` makes room for data that arrives
 late, and `share_status.py` describes them to the user.
@@ -24,8 +35,8 @@ from atoll.core.states import BUSY, LIVE
 from atoll.core.workload import arrivals
 from atoll.core.workload.state import TrustedSite, WorkloadState
 
-NOT_JOINED = ""
-"""The data key for sites that the run file expects, but that haven't joined."""
+KEY_OF_DATA_TO_COME = ""
+"""Stands in for the `data_key` of sites that the run file expects, but that haven't joined."""
 
 
 def expected_sites(state: WorkloadState) -> dict[str, TrustedSite]:
@@ -56,9 +67,18 @@ def sites_with_shares(state: WorkloadState, run: RunSettings) -> dict[str, Trust
     """The sites whose work is weighted by shares now. Empty if work is weighted by tokens."""
     if is_non_iid(state, run):
         return expected_sites(state)
-    # A length in epochs asks for each dataset to be read that often, which also needs shares. But
-    # the datasets may be shards of one corpus, so merging isn't paused for an absent site: only
-    # the sites whose work is arriving have shares.
+    if is_watching_for_non_iid(state, run):
+        return _sites_with_shares_for_epochs(state, run)
+    return {}  # the run file says that the data is IID
+
+
+def _sites_with_shares_for_epochs(state: WorkloadState, run: RunSettings) -> dict[str, TrustedSite]:
+    """The sites that get shares because their configs count epochs over different datasets.
+
+    A length in epochs asks for each dataset to be read that often, which needs shares. But the
+    datasets may be shards of one corpus, so merging isn't paused for an absent site: only the sites
+    whose work is arriving have shares.
+    """
     sites = {
         member.name: state.sites[member.name]
         for member in state.view.roster.live()
@@ -66,8 +86,10 @@ def sites_with_shares(state: WorkloadState, run: RunSettings) -> dict[str, Trust
     }
     counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
     datasets = {site.plan.dataset.id for site in sites.values() if site.plan}
-    adds_up_epochs = counts_epochs and state.length.has_several_datasets and len(datasets) > 1
-    return sites if adds_up_epochs and is_watching_for_non_iid(state, run) else {}
+    # The run's length has to add up the epochs over several datasets. It may include those of other
+    # sites, so also check that these sites have more than one dataset to balance.
+    needs_shares = counts_epochs and state.length.has_several_datasets and len(datasets) > 1
+    return sites if needs_shares else {}
 
 
 def _is_work_arriving(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
@@ -76,7 +98,8 @@ def _is_work_arriving(state: WorkloadState, run: RunSettings, member: MemberView
     A site that has only just become live counts as merged then.
     """
     is_link_too_slow = member.name in state.view.interval.too_slow
-    return not is_link_too_slow and state.view.now_s < member.merged_s + run.max_away_s
+    last_merged_at_s = member.merged_s
+    return not is_link_too_slow and state.view.now_s < last_merged_at_s + run.max_away_s
 
 
 def data_keys(state: WorkloadState, run: RunSettings) -> dict[str, str]:
@@ -105,7 +128,7 @@ def shares_among(
     }
     if run.distribution == "non-iid" and arrivals.num_to_come(state, settings.M):
         # Keep a share for the sites to come, so that merging waits for their data.
-        sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
+        sizes[KEY_OF_DATA_TO_COME] = max(sizes.values(), default=1.0)
     total_size = math.fsum(sizes.values())
     return {data: size / total_size for data, size in sizes.items()}
 
@@ -116,13 +139,16 @@ def absent_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
     names_here = (*state.view.roster.names(LIVE), *state.view.roster.names(BUSY), *state.resting)
     keys_here = {keys.get(name) for name in names_here}
     names = [name for name, key in keys.items() if key not in keys_here]
-    if NOT_JOINED in shares_of(state, settings, run):
-        names.append(arrivals.UNNAMED)
+    if KEY_OF_DATA_TO_COME in shares_of(state, settings, run):
+        names.append(arrivals.UNNAMED)  # the words "a site that hasn't joined", in place of a name
     return names
 
 
 def relative_step_size(state: WorkloadState, name: str) -> float:
-    """The samples in a site's step, relative to the largest step of the run's first sites."""
+    """The samples in a site's step, relative to the largest step of the run's first sites.
+
+    Multiplying by this makes the steps of sites with different batch sizes comparable.
+    """
     return state.length.step_work(state.sites[name].step_size) / state.length.largest_step_work
 
 

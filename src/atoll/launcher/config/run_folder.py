@@ -221,7 +221,8 @@ class RunFolder:
                 "own folder, the one that `atoll init` created"
             )
         secret, invite = read_secret(self.secret), read_invite(self.invite)
-        if presented(invite.pass_.authorization, secret) is None:
+        is_invite_valid = presented(invite.pass_.authorization, secret) is not None
+        if not is_invite_valid:
             raise SettingsError(
                 f"{self.secret} doesn't match {self.invite}: one of them is damaged, or from "
                 "another run. Restore it from a copy of the run's folder"

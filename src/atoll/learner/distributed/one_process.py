@@ -3,7 +3,7 @@
 The driver (`learner/driver.py`) talks to the syncer in the background, and orders two kinds of
 operation: a *cut* copies a fragment of the model for upload, and an *install* writes a merged
 version of it. The training thread does each at the first *boundary* (between two optimizer steps)
-at which it is ready. `together.py` is the counterpart for several processes.
+after that operation has been prepared. `together.py` is the counterpart for several processes.
 """
 
 from __future__ import annotations
@@ -36,8 +36,7 @@ class OneProcess:
     `Together` offers the same methods for several processes, so the learner works with either. Some
     arguments are unused here, because only `Together` needs them.
 
-    `channel` is the state that the driver shares with this thread. It has `over` once the learner
-    has stopped, `cause` if the driver has crashed, and `trouble` while the syncer is unreachable.
+    `channel` is the state that the driver shares with this thread.
     """
 
     ranks = Alone()
@@ -68,9 +67,12 @@ class OneProcess:
         self.channel.inbox.put(Crossed(report, done))
 
     def wait(self, report: StepReport, condition: Callable[[], bool], limit_s: float) -> None:
-        """Wait until `condition()` is true, the run is over, or the time runs out."""
+        """Wait until `condition()` is true, the learner has stopped, or the time runs out.
+
+        Unlike `rest`, this does no operations and sends no reports.
+        """
         until_s = time.monotonic() + limit_s
-        while not condition() and self.channel.over is None and time.monotonic() < until_s:
+        while not condition() and not self._has_stopped and time.monotonic() < until_s:
             self.channel.wake.wait(POLL_S)
             self.channel.wake.clear()
 
@@ -86,40 +88,41 @@ class OneProcess:
         `limit_s` limits the time without progress, not the total time, because a large model takes
         a long time to download over a slow link.
         """
-        channel = self.channel
-        while not (channel.joined or channel.over or channel.cause):
-            left_s = self.driver.moved_s() + limit_s - time.monotonic()
+        while not (self.channel.joined or self._has_stopped or self._has_driver_crashed):
+            last_progress_at_s = self.driver.moved_s()
+            left_s = last_progress_at_s + limit_s - time.monotonic()
             if left_s <= 0:
                 break
             self._wait_and_cross(StepReport(), left_s)
-        return channel.why_not_joined()
+        return self.channel.why_not_joined()
 
     def install_final(self, report: StepReport) -> None:
         """The run has ended: install the final model."""
         self.driver.order_final_model()
-        while not self.operations.is_idle and self.channel.cause is None:
+        while not self.operations.is_idle and not self._has_driver_crashed:
             self._wait_and_cross(report, POLL_S)
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the remaining work. Don't wait long if the syncer can't be reached."""
-        channel, limit_s = self.channel, leave.limit_s
+        limit_s = leave.limit_s
         if limit_s <= 0:
             return
         self.cross(report)
         self.driver.tell(leave)
-        if channel.over is None:
+        if not self._has_stopped:
             text = "%s is leaving; sending its remaining work (up to %.0f s, Ctrl-C to skip)"
             log.info(text, self.driver.name, limit_s)
         until_s = time.monotonic() + limit_s + POLL_S
         give_up_at_s = math.inf  # an earlier deadline, which only runs during an outage
-        while channel.over is None and channel.cause is None:
+        while not (self._has_stopped or self._has_driver_crashed):
             now_s = time.monotonic()
-            if not channel.trouble:
+            why_unreachable = self.channel.trouble
+            if not why_unreachable:
                 give_up_at_s = math.inf
             elif give_up_at_s == math.inf:
                 give_up_at_s = now_s + UNREACHABLE_S
                 text = "%s: can't send its remaining work (%s); waiting %.1f s for the syncer"
-                log.warning(text, self.driver.name, channel.trouble, min(limit_s, UNREACHABLE_S))
+                log.warning(text, self.driver.name, why_unreachable, min(limit_s, UNREACHABLE_S))
             left_s = min(until_s, give_up_at_s) - now_s
             if left_s <= 0:
                 return
@@ -133,7 +136,17 @@ class OneProcess:
         self.driver.wait_until_ended(limit_s)
         self.operations.stop(limit_s)
 
+    @property
+    def _has_stopped(self) -> bool:
+        """Whether the learner has stopped for good: it has left or failed, or the run has ended."""
+        return self.channel.over is not None
+
+    @property
+    def _has_driver_crashed(self) -> bool:
+        return self.channel.cause is not None
+
     def _wait_and_cross(self, report: StepReport, left_s: float) -> None:
+        """Wait briefly for the driver. Then cross a boundary, if any operations are ready."""
         self.channel.wake.wait(min(left_s, POLL_S))
         self.channel.wake.clear()
         if self.operations.ready:

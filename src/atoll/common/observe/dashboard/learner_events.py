@@ -34,7 +34,16 @@ FINISHED = "finished"
 
 
 class LearnerEvents:
-    """Records the learners' activities, events and traffic in `past`."""
+    """Records the learners' activities, events and traffic in `past`, the dashboard's data.
+
+    `past.status` is the previous status, and `past.at` is its time. These fields are updated here:
+
+        changes       each change of a learner's activity
+        events        the events in the table above
+        lost          the last known state of each lost learner, until it has healed
+        contributed   when each learner's work was last merged
+        carried       the bytes that the syncer has received from, and sent to, each learner
+    """
 
     def __init__(self, past: Past) -> None:
         self.past = past
@@ -53,6 +62,7 @@ class LearnerEvents:
         are away. That doesn't mean that they were lost, so there is no event for it.
         """
         if is_new_syncer:  # what the learners did while there was no syncer is unknown
+            # End their activities just after the last status of the old syncer.
             silent_at = round(self.past.at + TICK_S, 3)
             self.past.changes += [Activity(silent_at, name, GONE) for name in self._activities]
         before = self.past.status.get("learners", {})
@@ -95,7 +105,8 @@ class LearnerEvents:
         if lost is None:
             return
         # A learner that has only reconnected to a restarted syncer needs no event.
-        if lost.is_told or lost.incarnation != learner["incarnation"]:
+        has_lost_event = lost.is_told
+        if has_lost_event or lost.incarnation != learner["incarnation"]:
             self._add_event(now, "healed", name, _describe_healing(lost, learner, now))
 
     def _note_lost(
@@ -104,12 +115,14 @@ class LearnerEvents:
         """Record that a learner is away or has restarted. `previous` is its previous status."""
         if is_new_syncer:  # no event: the learner may only have lost its connection
             self.past.lost.setdefault(
-                name, _last_known_state(previous, self.past.at, is_told=False)
+                name, _last_known_state(previous, self.past.at, has_lost_event=False)
             )
             return
         # A busy learner had stopped taking steps before the syncer noticed that it was missing.
         last_step_at = self._busy_since(now, name) if was_busy else now
-        self.past.lost.setdefault(name, _last_known_state(previous, last_step_at, is_told=True))
+        self.past.lost.setdefault(
+            name, _last_known_state(previous, last_step_at, has_lost_event=True)
+        )
         delay = ""
         if now >= last_step_at + 1:
             delay = f" {now - last_step_at:.0f} s after its last step"
@@ -145,12 +158,17 @@ def learners_to_show(before: Status, status: Status) -> dict[str, LearnerStatus]
 
 
 def _with_missing(before: Status, status: Status) -> dict[str, LearnerStatus]:
-    """The learners in a status, plus the last known state of those that it lists as missing."""
+    """The learners in a status, plus the last known state of those that it lists as missing.
+
+    A *missing* learner is no longer in the run, but the run still misses it. It is shown as away.
+    """
     previous = before.get("learners", {})
     learners = status.get("learners", {})
-    gone = [name for name in status.get("missing", ()) if name in previous and name not in learners]
+    missing = [
+        name for name in status.get("missing", ()) if name in previous and name not in learners
+    ]
     away: LearnerStatus = {"state": AWAY, "connected": False}
-    return {name: previous[name] | away for name in gone} | learners
+    return {name: previous[name] | away for name in missing} | learners
 
 
 def _at_the_end(learners: dict[str, LearnerStatus]) -> dict[str, LearnerStatus]:
@@ -186,10 +204,16 @@ def seconds_per_token(learner: LearnerStatus) -> float:
     return float(learner["step_s"] * learner["step"] / max(1, learner["tokens"]))
 
 
-def _last_known_state(learner: LearnerStatus, at: float, is_told: bool) -> Lost:
+def _last_known_state(learner: LearnerStatus, at: float, has_lost_event: bool) -> Lost:
     """The last known state of a lost learner."""
-    tokens, merged = learner["tokens"], learner["merged"]
-    return Lost(at, learner["incarnation"], tokens, merged, seconds_per_token(learner), is_told)
+    return Lost(
+        at=at,
+        incarnation=learner["incarnation"],
+        tokens=learner["tokens"],
+        merged=learner["merged"],
+        token_s=seconds_per_token(learner),
+        is_told=has_lost_event,
+    )
 
 
 def _describe_healing(lost: Lost, learner: LearnerStatus, now: float) -> str:
