@@ -99,7 +99,7 @@ def test_work_of_a_model_that_ctrl_c_left_half_changed_is_not_sent(
 ) -> None:
     def interrupt_the_install(learner: Learner) -> None:
         with monkeypatch.context() as patched:
-            patched.setattr(learner._runtime._processes, "cross", press_ctrl_c)
+            patched.setattr(learner._runtime._processes, "cross_boundary", press_ctrl_c)
             learner.step(tokens=10)
             time.sleep(LIMIT_S)
 

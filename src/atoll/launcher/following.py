@@ -9,6 +9,14 @@
 A *part* is the syncer or a site, and its *place* is the machine or cluster where it runs. A place
 is *silent* if it hasn't answered for a minute. A part `is_active` while it is "waiting" (queued) or
 "running", and it is "over" once it has exited with 0.
+
+Three sources say how far things are:
+
+    state.phase             a part's phase, as above, according to its place
+    state.node              what the part's supervisor process reports, such as its `stage`
+    known.status["phase"]   the run's phase, according to the syncer
+
+The methods yield actions for the caller to carry out. `Fail` ends `up` with an error.
 """
 
 from __future__ import annotations
@@ -23,6 +31,9 @@ from atoll.launcher.known_run import NOT_THERE, KnownRun
 from atoll.launcher.node.part import PartState
 from atoll.launcher.notices import Notices
 from atoll.launcher.timeouts import ANSWER_S, START_S
+
+WHOLE_RUN = ""
+"""Takes the place of a part's name in a failure that concerns no single part."""
 
 
 class Following:
@@ -49,7 +60,7 @@ class Following:
             yield from self.handle_site(name, was_active, is_fresh=name in fresh_parts)
         if self._has_lost_touch():
             why = self.known.status["health"]["why"]
-            yield Fail("", f"no site that answers is running any more, and there is {why}")
+            yield Fail(WHOLE_RUN, f"no site that answers is running any more, and there is {why}")
 
     def _handle_syncer(self, was_active: bool) -> Iterator[Action]:
         """Report that the syncer has failed, crashed or stopped while the run needs it."""
@@ -60,7 +71,8 @@ class Following:
         yield from self.notices.of_crash(SYNCER, syncer)
         is_needed = not (known.has_ended or known.is_suspended)
         if was_active and not syncer.is_active and is_needed:
-            yield Show(SYNCER, f"has stopped. If it doesn't come back, {known.repeat}")
+            how_to_restart = known.repeat  # such as "repeat this command"
+            yield Show(SYNCER, f"has stopped. If it doesn't come back, {how_to_restart}")
 
     def _has_lost_touch(self) -> bool:
         """Whether the syncer and its place are silent, and every site that we can see has exited.
@@ -90,7 +102,7 @@ class Following:
             yield from self.notices.of_crash(name, state)
         # Don't stop a site because of an old state: it may be saving its results by now.
         if known.has_ended and is_fresh and _is_about_to_train(state):
-            known.note_states({name: NOT_THERE})
+            known.note_states({name: NOT_THERE})  # so that `is_done` doesn't wait for it
             yield PartAction("stop", name)
 
     def _report_exit_to_syncer(self, name: str) -> Iterator[Action]:
@@ -100,8 +112,9 @@ class Following:
         if known.is_finish_unreported(name):
             yield from self._tell_once(PartAction("finish", name))
         has_failed_midway = state.phase == "failed" and state.node.finished_steps is None
-        is_not_given_up = known.status_lacks("given_up", name)
-        if has_failed_midway and is_not_given_up and known.status_lacks("finished", name):
+        # The syncer's status lists the sites that it no longer waits for under these two keys.
+        is_awaited = known.status_lacks("given_up", name) and known.status_lacks("finished", name)
+        if has_failed_midway and is_awaited:
             yield from self._tell_once(PartAction("give_up", name))
 
     def _tell_once(self, action: PartAction) -> Iterator[Action]:
@@ -146,6 +159,7 @@ class Following:
         phases = {state.phase for state in known.sites.values()}
         have_all_exited = phases <= {"over", "failed"}
         idle_s = observation.now_s - self._idle_since_s
+        # A syncer may take `START_S` to start, and one that is running `ANSWER_S` to answer.
         is_syncer_silent = bool(observation.why_silent)
         if is_syncer_silent and "over" in phases and idle_s < START_S:
             return True  # a site has finished while the syncer restarts, which may take long
@@ -168,7 +182,8 @@ class Following:
         if failed and not finished and outcome == "complete":
             logs = f"`atoll logs {run_name} {failed[0]}`"
             fix = f"see {logs}. `atoll down {run_name}` still fetches the model"
-            yield Fail("", f"the run is over, but the command hasn't succeeded at any site: {fix}")
+            why = f"the run is over, but the command hasn't succeeded at any site: {fix}"
+            yield Fail(WHOLE_RUN, why)
         known.note_states({SYNCER: PartState("over")})  # it is about to exit, if it hasn't yet
         if finished:  # all sites end with the same model, so one site's results are enough
             yield PartAction("show_results", max(finished, key=self._results_rank))

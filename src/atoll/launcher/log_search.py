@@ -7,6 +7,8 @@ This is the first step of `model_search.py`. The sources are tried in order:
     3. the log on the syncer's disk, in case the syncer no longer starts
 
 A *place* is a machine or cluster, and `run.places[place]` is the *engine* that accesses it.
+`run.syncer` is the syncer's `Part`: the description from which `atoll up` has started it. It is
+None if none was found, as for a run that was started by hand.
 """
 
 from __future__ import annotations
@@ -104,7 +106,7 @@ class LogSearch:
             self._read_log(invite, run.folder.blobs())
         elif run.syncer is not None:
             self._try_remote_log(run.syncer, invite)
-        elif run.syncer_place in run.failed_places:
+        elif run.syncer_place in run.failed_places:  # which maps each to its error message
             raise EngineError(run.failed_places[run.syncer_place])
 
     def _try_remote_log(self, syncer: Part, invite: Invite) -> None:
@@ -114,7 +116,7 @@ class LogSearch:
         if has_lost_log(engine, has_syncer_part=True):
             return  # a restarted syncer would begin a new log, and report no model
         try:
-            with naming_errors(SYNCER, place):
+            with naming_errors(SYNCER, place):  # adds these two names to an EngineError
                 self._ask_syncer(syncer, invite)
         except (EngineError, RefusedHereError) as error:
             nodes = engine.files(SYNCER)  # access to its folder, on each of its machines
@@ -142,7 +144,8 @@ class LogSearch:
     def _ask_syncer(self, syncer: Part, invite: Invite) -> None:
         """Get the model from the syncer, restarting it first if allowed. Raises EngineError."""
         engine = self.run.places[self.run.syncer_place]
-        if syncer.table.on != engine.on:  # places with one home directory see each other's parts
+        # `on` is a place's name. Places with one home directory see each other's parts.
+        if syncer.table.on != engine.on:
             raise EngineError("its part.json is for another place")
         if self.may_restart:  # a syncer exits after its run's end, unless `keeps_serving` is set
             self.say("asking the syncer for the model")
@@ -150,6 +153,7 @@ class LogSearch:
             engine.stop(SYNCER)
             engine.prepare(syncer, work=None)
             engine.start(syncer)
+        # This opens a tunnel if one is needed. The watcher polls the syncer for the run's status.
         watcher = self.stack.enter_context(self.run.reaching(invite))
         poll = self._await_answer(watcher, engine)
         if poll.status["phase"] == ENDED and not self.may_restart:
@@ -158,7 +162,7 @@ class LogSearch:
                 raise EngineError("it has exited, because the run is over")
         with suppress(UnreachableError):
             self.result.past = history_of(watcher)
-        has_model = poll.status["phase"] not in ("starting", INITIAL)
+        has_model = poll.status["phase"] not in ("starting", INITIAL)  # INITIAL: awaits version 0
         if has_model:
             self.result.parameters = from_syncer(watcher.invite, self.fp32)
         self.result.was_read = True  # last: without parameters, it lets `down` delete the run

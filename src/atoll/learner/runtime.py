@@ -10,6 +10,10 @@ ones, and reports to the *driver* (`driver.py`), the thread that talks to the sy
 for the network, the syncer, another learner or the GPU, until this site has no more data to train
 on. The driver shares its state through a `Channel`.
 
+A site may train with several processes, which each have a runtime. `processes` does the copying and
+installing, at the same boundary in all of them. The *supervisor* is `atoll run`, if that has
+started the script. The module `site` sends messages to it.
+
 Several things can be over, and they usually happen in this order:
 
     channel.progress.must_stop   this site has trained on all of its data. It may still get more
@@ -17,6 +21,8 @@ Several things can be over, and they usually happen in this order:
     channel.over                 the driver has stopped, for this reason (`why_over`). `has_ended`:
                                  because the run has ended. `channel.failed`: because of an error
     is_closed                    the learner is leaving the run, or has left it
+
+`processes.must_stop` is `channel.progress.must_stop` as of the last boundary.
 
 A loop can end in four ways, which all lead to `close`:
 
@@ -105,10 +111,11 @@ class LearnerRuntime(LearnerFacts):
         self.has_read_assignment = False
         """Whether the script has read `Learner.assignment`. If not, its loop can't follow it."""
 
-        counters, notice = self._counters, self.notice
+        counters, notice = self._counters, self.notice  # the base class counts steps and tokens
         self._spot_checks = spot_checks
         """Checks that the model which Atoll merges is the model that the loop trains."""
         self._reporter = StepReporter(processes, membership, counters, notice)
+        """Builds the report that each boundary sends to the driver."""
         self._supervisor = SupervisorReports(membership, self._channel, counters, notice)
         self._leaving = Leaving(self.name, processes, self._reporter, counters, notice, spot_checks)
         self._change_printer = ChangePrinter(membership)
@@ -136,13 +143,16 @@ class LearnerRuntime(LearnerFacts):
     # ------------------------------------------------------------ the loop
 
     def step(self, *, tokens: Scalar, loss: Scalar | None = None, applied: bool = True) -> bool:
-        """Count a step and handle the boundary after it. Returns whether to continue."""
+        """Count a step and handle the boundary after it. Returns whether to continue.
+
+        `applied` is False if the optimizer skipped its update, as a GradScaler may make it do.
+        """
         self._channel.check()
         if self.is_closed:
             raise LearnerOverError("this learner is closed: join again")
         if self._is_forked_child:
             raise LearnerOverError("this process was forked: call step() in the one that joined")
-        self._counters.skipped = 0 if applied else self._counters.skipped + 1
+        self._counters.skipped = 0 if applied else self._counters.skipped + 1  # steps in a row
         if applied:
             self._counters.count_step()
             self._supervisor.stepped()
@@ -151,12 +161,12 @@ class LearnerRuntime(LearnerFacts):
             if self._counters.step % PRINT_CHANGES_EVERY == 1 and self._has_driver:
                 self._change_printer.print_new(self._channel.progress, self._reporter.received)
         self._is_in_boundary = True
-        self._processes.cross(self._reporter.report())  # copies and installs fragments
+        self._processes.cross_boundary(self._reporter.report())  # copies and installs fragments
         if self._processes.must_stop:
             self._wait_while_out_of_data()
         self._is_in_boundary = False
-        self._await_final_model()
-        self._spot_checks.note_weights()
+        self._install_final_model_if_over()
+        self._spot_checks.note_weights()  # for `were_weights_replaced`
         return self.should_continue()
 
     def show(self, **metrics: Scalar) -> None:
@@ -184,6 +194,12 @@ class LearnerRuntime(LearnerFacts):
         is_driver_running = channel.cause is None and channel.over is None
         if is_driver_running:
             return not self.is_closed and not self._processes.must_leave(self.notice.is_given)
+        self._handle_stopped_driver()
+        return False
+
+    def _handle_stopped_driver(self) -> None:
+        """Raise if the driver has crashed or failed. Install the final model once if it's due."""
+        channel = self._channel
         channel.check()
         if channel.failed and channel.over is not None:
             self._raise_failure(channel.over)
@@ -191,7 +207,6 @@ class LearnerRuntime(LearnerFacts):
             self._has_final_model = True
             self._processes.install_final(self._reporter.report())
             channel.check()
-        return False
 
     def _raise_failure(self, why: Reason) -> NoReturn:
         """Tell `atoll run` whether a restart may help, and end the loop with an error."""
@@ -199,7 +214,7 @@ class LearnerRuntime(LearnerFacts):
         if isinstance(outcome, SentHome) and site.is_supervised():
             # The run doesn't want this site now, as when it is suspended. Exit without a traceback.
             self.close(limit_s=0.0, why=outcome.why, is_done=False)
-            site.go_home(why)
+            site.go_home(why)  # exits the process
         site.report(outcome or Crashed())
         raise LearnerOverError(self.why_over, retryable=isinstance(outcome, Crashed))
 
@@ -215,24 +230,27 @@ class LearnerRuntime(LearnerFacts):
         def is_wait_over() -> bool:
             return not channel.progress.must_stop or not self.should_continue()
 
-        self._processes.rest(self._reporter.report(), is_wait_over)  # repeats `cross` until then
+        self._processes.idle_until(self._reporter.report(), is_wait_over)
         if not (channel.progress.must_stop or channel.progress.is_over):  # there is more data
             self._reporter.is_out_of_data = False
             if self._counters.last_step_at_s:  # don't count the wait as part of a step
                 self._counters.last_step_at_s += time.monotonic() - began_s
-            self._processes.cross(self._reporter.report())
+            self._processes.cross_boundary(self._reporter.report())
 
-    def _await_final_model(self) -> None:
+    def _install_final_model_if_over(self) -> None:
         """If the run is over, wait for its final model and install it, or raise. A loop that kept
         training meanwhile could reach its own end, and save an old model as the result.
         """
         is_over = self._channel.progress.is_over or self.has_ended
         if is_over and not self._has_final_model:
-            self._wait_for(lambda: False, math.inf)  # the driver gives up if nothing arrives
+            # Wait until the loop has to end. The driver gives up if nothing arrives.
+            self._wait_for(lambda: False, limit_s=math.inf)
             self.should_continue()  # called because it installs the final model, or raises
 
     def refresh_with(self, refresh: Callable[[Sequence[str]], None]) -> None:
-        """Set the callback that updates the merged tensors, if they are only copies."""
+        """Set the callback that updates the tensors which Atoll merges, if they are only copies
+        of the ones that the loop trains. See `Learner.refresh_with`.
+        """
         self._processes.operations.model.refresh = refresh
 
     def note_inputs(self, received: Received) -> None:
@@ -259,7 +277,7 @@ class LearnerRuntime(LearnerFacts):
         elif self._channel.progress.lease_items:  # the size of a lease; 0 if there are no leases
             self._reporter.leased = samples
             samples.reserve(reserve)
-            self._processes.cross(self._reporter.report())  # the report asks for the leases
+            self._processes.cross_boundary(self._reporter.report())  # which asks for the leases
             self._wait_for(samples.has_reserve, FIRST_LEASE_S)
         return samples
 
@@ -316,6 +334,7 @@ class LearnerRuntime(LearnerFacts):
             if is_slow and is_untrained:
                 yield
             else:
+                # The shard is that copy. The backup restores the model's own weights afterwards.
                 with operations.backup.use_published(operations.shard):
                     yield
 
@@ -355,7 +374,7 @@ class LearnerRuntime(LearnerFacts):
         """
         # If a loop ends without `close`, leave before the interpreter stops the threads.
         atexit.register(self._close_at_exit)
-        site.allow_for_leaving(self._leave_limit_s)
+        site.allow_for_leaving(self._leave_limit_s)  # the time that we get after a stop signal
         self._processes.operations.start()
         if self._processes.driver is not None:
             self._processes.driver.start()
@@ -391,7 +410,7 @@ class LearnerRuntime(LearnerFacts):
         if is_done and limit_s is None:  # a normal end, with time to wait
             try:
                 self._leaving.await_initial_model()
-                self._await_final_model()
+                self._install_final_model_if_over()
             except BaseException:
                 self.close(limit_s=0.0, why=why, is_done=False)
                 raise
@@ -429,7 +448,7 @@ class LearnerRuntime(LearnerFacts):
             return error is not None
         is_clean_exit = isinstance(error, SystemExit) and not error.code
         if is_clean_exit or isinstance(error, KeyboardInterrupt):
-            self._processes.say_goodbye()
+            self._processes.say_goodbye()  # tells the site's other processes that this one exits
         with suppress(DriverDiedError):  # the loop's own exception matters more
             why = f"its loop raised {type(error).__name__}"
             self.close(self._send_limit_after(error), why, is_done=False)

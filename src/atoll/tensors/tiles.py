@@ -14,7 +14,9 @@ Each tensor is padded with zeros to a whole quantization block (`codecs.py`). Ot
 could span two tensors, and the tensor with smaller changes would be rounded away. Buffers, such as
 the variance, have tiles of their own, because they are sent as exact values rather than as changes.
 
-Tiles depend on nothing but the layout, so all sites agree on them however they shard their model.
+A fragment's *layout* lists its *pieces*: tensors, or ranges of their rows, which are concatenated
+into one flat vector. Tiles depend on nothing but the layout, so all sites agree on them however
+they shard their model. The syncer divides the tiles among its *mergers*, which work in parallel.
 """
 
 from __future__ import annotations
@@ -117,16 +119,16 @@ def tiles_of(
     fragment: FragmentLayout, tile_numel: int = TILE_NUMEL, first_group: int = 0
 ) -> tuple[Tile, ...]:
     """Split a fragment into tiles. The largest groups come first, so that mergers which take groups
-    in turn get about the same number of values.
+    in turn get about the same number of values. The groups are numbered from `first_group`.
     """
     parameters = [piece for piece in fragment.pieces if not piece.is_buffer]
     buffers = [piece for piece in fragment.pieces if piece.is_buffer]
     groups = _groups_of(parameters, tile_numel) + _groups_of(buffers, tile_numel)
     groups.sort(key=lambda group: -sum(spans[-1].end for spans in group))
     tiles: list[Tile] = []
-    for number, group in enumerate(groups, first_group):
+    for group_number, group in enumerate(groups, first_group):
         for spans in group:
-            tiles.append(Tile(number=len(tiles), group=number, spans=tuple(spans)))
+            tiles.append(Tile(number=len(tiles), group=group_number, spans=tuple(spans)))
     return tuple(tiles)
 
 

@@ -61,9 +61,21 @@ class Invite:
         """A copy of this invite whose pass only allows watching."""
         return replace(self, pass_=self.pass_.watch_only())
 
-    def with_pass(self, secret: Secret, name: str, role: Role, *limits: int) -> Invite:
-        """A copy of this invite with a new pass. `limits`: `ends`, `tokens` and `learners`."""
-        return replace(self, pass_=issue(secret, name, role, *limits))
+    def with_pass(
+        self,
+        secret: Secret,
+        name: str,
+        role: Role,
+        ends: int = 0,
+        tokens: int = 0,
+        learners: int = 0,
+    ) -> Invite:
+        """A copy of this invite with a new pass for `name`, signed with the run's secret.
+
+        The pass expires at the Unix time `ends`, and allows `tokens` per step and this many
+        `learners` at once. 0 means never, the run's usual amount, and any number.
+        """
+        return replace(self, pass_=issue(secret, name, role, ends, tokens, learners))
 
 
 def invite_to(
@@ -85,7 +97,9 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"pa
     format: int = FORMAT
 
 
-_formatted, _file = msgspec.json.Decoder(Formatted), msgspec.json.Decoder(_File)
+_file_decoder = msgspec.json.Decoder(_File)
+_format_decoder = msgspec.json.Decoder(Formatted)
+"""Reads only the `format` field, which the invites of every version of Atoll have."""
 
 
 def write_invite(path: Path, invite: Invite) -> None:
@@ -129,10 +143,11 @@ def read_secret(path: Path) -> Secret:
 def _decoded(raw: bytes, path: Path) -> _File:
     """Decode an invite file, after checking that this version can read its format."""
     with suppress(msgspec.DecodeError):
-        refused = other_format(_formatted.decode(raw).format)
-        if refused:
-            raise AccessError(f"{path} {refused}")
-        return _file.decode(raw)
+        why_unsupported = other_format(_format_decoder.decode(raw).format)
+        if why_unsupported:
+            raise AccessError(f"{path} {why_unsupported}")
+        return _file_decoder.decode(raw)
+    # It didn't decode. Perhaps the user has named another file in the run's folder.
     invite = path.with_name(INVITE)
     has_invite = invite != path and invite.exists()
     fix = f"use {invite}" if has_invite else f"copy {INVITE} again from the run's folder"

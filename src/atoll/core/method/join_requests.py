@@ -18,6 +18,7 @@ A request gets one of these answers:
     name taken        for good once the other process proves alive    `_refuse_if_name_taken`
     too far ahead     the syncer has an old copy of the run           `refuse_if_from_newer_copy`
 
+A member is *away* while the syncer has lost contact with it, but still expects it back.
 A *guest* is a learner that the run doesn't trust. The *workload* knows the user's training job.
 """
 
@@ -72,7 +73,7 @@ class JoinRequests:
         if self._resumes_run(report):
             self._phases.resume()
         reason = self._why_refuse(report)
-        old = self._restarted_member(report)
+        old = self._member_before_restart(report)
         if old is not None and (reason is None or reason.code == FINISHING):
             # The old process won't come back. If the run is ending or that process had stopped
             # training, only its last work was awaited, so stop waiting. Otherwise its life ends
@@ -97,7 +98,7 @@ class JoinRequests:
         may_resume = name not in state.guests and has_same_model
         return report.resumes and is_new_process and may_resume
 
-    def _restarted_member(self, report: msg.LearnerReport) -> Member | None:
+    def _member_before_restart(self, report: msg.LearnerReport) -> Member | None:
         """The member under this name, if it is away and another process reports in its place."""
         old = self.state.roster.present(report.learner)
         is_restarted = old is not None and old.state == AWAY and old.process != report.process
@@ -174,7 +175,7 @@ class JoinRequests:
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
-        return self._workload.why_no_length(report)
+        return self._workload.why_no_length(report)  # if nobody says how long to train
 
     def _refuse_if_name_taken(self, member: Member, report: msg.LearnerReport) -> bool:
         """Refuse a process that asks for a member's name, unless that member seems to be dead.
@@ -202,12 +203,15 @@ class JoinRequests:
         return True
 
     def _reject(self, report: msg.LearnerReport, reason: Reason) -> None:
-        """Refuse a request to join, and tell the process whether it is worth asking again."""
+        """Refuse a request to join, and record that the report was ignored. The reason decides
+        whether it is worth asking again.
+        """
         final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET)
         self._tell_refused(report, reason, final)
         self.out.refuse(report.learner, reason.code, reason.sentence)
 
     def _tell_refused(self, report: msg.LearnerReport, reason: Reason, final: bool) -> None:
+        """Only send the refusal. Unless it is `final`, the process asks again."""
         send_refusal(
             self.state, self.out, report.learner, report.process, report.incarnation, reason, final
         )
@@ -231,7 +235,7 @@ class JoinRequests:
         is_ahead = report.epoch > state.epoch or report.versions > versions
         if not was_refused_before and not is_ahead:
             return False
-        remember(
+        remember(  # in a dict of bounded size
             state.from_newer_copy,
             name,
             RefusedProcess(report.process, asked_s=state.now_s, refused_s=state.now_s),

@@ -3,6 +3,10 @@
 Each site has a *seat*, its number in the run. A `StreamSeat` (`streams.py`) selects that seat's
 samples from one stream. This module works out where in the stream the site starts, and replaces the
 loader's dataset with a wrapper that reads through the `StreamSeat`.
+
+To *share* a stream is to divide it among the sites in this way. A site that starts midway has to
+skip the samples before its position. Nothing is skipped (`cancel_skip`) in three cases: the stream
+is for a later epoch, the trainer has restored its position, or it is reshuffled instead.
 """
 
 from __future__ import annotations
@@ -51,7 +55,8 @@ class SiteStreams:
 
     def share(self, loader: DataLoader[Any], is_later_epoch: bool) -> None:
         """Make a loader yield only this site's samples."""
-        batch_samples = (loader.batch_size or 1) * max(1, self._job.replicas)
+        num_data_parallel_ranks = max(1, self._job.replicas)
+        batch_samples = (loader.batch_size or 1) * num_data_parallel_ranks
         seat = self._add_seat(batch_samples, num_prefetched(loader), is_later_epoch)
         divide_stream(loader, seat, self._learner.incarnation)
 
@@ -59,10 +64,11 @@ class SiteStreams:
         """Return this site's part of a stream of whole batches."""
         seat = self._add_seat(batch_samples=1, prefetched_batches=0, is_later_epoch=is_later_epoch)
         if self._job.steps_done:  # the trainer has restored the position from its checkpoint
-            seat.skip = 0
+            seat.cancel_skip()
         return seat.samples_of(batches)
 
     def stepped(self) -> None:
+        """Tell each stream about the seats that the run has added since the last step."""
         for seat in self._seats:
             seat.stepped(self._learner.run_progress)
 
@@ -71,7 +77,7 @@ class SiteStreams:
     ) -> StreamSeat:
         seat = _new_seat(self._learner, self._assignment, batch_samples, prefetched_batches)
         if is_later_epoch:
-            seat.skip = 0
+            seat.cancel_skip()
         self._seats.append(seat)
         # Skipping may take long, and mustn't look like a hang.
         self._learner.keep_alive_by(lambda: seat.num_skipped)
@@ -86,16 +92,21 @@ def _new_seat(
     # A site with a stream of its own has nothing to divide.
     num_expected_sites = learner.terms.protocol.M
     num_seats = 1 if learner.terms.has_own_data else num_expected_sites
-    start = run.stream_position
+    batches_per_step = assignment.accumulation
+    start = run.stream_position  # how far this seat had read before a restart
     if not start and run.in_steps:  # the run's length is in steps, and not in tokens
         # This seat has read nothing, but an earlier run or a checkpoint may have trained some
-        # steps. Those are steps of the trainer's config, before Atoll divided its batch.
+        # steps. Those are steps of the trainer's config, which Atoll has since divided into
+        # `division` smaller steps each.
         steps_done_before = run.skipped
-        batches_per_undivided_step = assignment.accumulation * assignment.division
+        batches_per_undivided_step = batches_per_step * assignment.division
         start = steps_done_before * batches_per_undivided_step * batch_samples
+    # A site that joins later adds a seat, which changes whose samples are whose. That may only take
+    # effect `margin` samples later, beyond what this site's loader may have read already.
+    margin_batches = prefetched_batches + MARGIN_STEPS * batches_per_step
+    num_seats_now = num_seats + len(run.added_at)  # `added_at` has one entry per added seat
     # For each sample that the site trains on, it reads one sample for every seat.
-    margin_batches = prefetched_batches + MARGIN_STEPS * assignment.accumulation
-    margin = margin_batches * batch_samples * (num_seats + len(run.added_at))
+    margin = margin_batches * batch_samples * num_seats_now
     return StreamSeat(run, num_seats, start, margin)
 
 
@@ -144,10 +155,10 @@ def divide_stream(loader: DataLoader[Any], seat: StreamSeat, incarnation: int) -
         stream = vars(stream)["_stream"]
     if seat.skip > MOST_SKIPPED and hasattr(stream, "set_epoch"):
         log.warning(RESHUFFLED, seat.skip)
-        seat.skip = 0
+        seat.cancel_skip()
         first_epoch = EPOCHS_PER_START * incarnation
     elif seat.skip:
         log.info("skipping %d samples of the stream, which the run has read", seat.skip)
-    if loader.num_workers:  # workers are separate processes
-        seat.shared.share_memory_()  # type: ignore[no-untyped-call]
+    if loader.num_workers:
+        seat.share_with_workers()
     vars(owner)["dataset"] = SeatOrderedStream(stream, seat, first_epoch)  # bypass `__setattr__`

@@ -48,8 +48,7 @@ class StreamSeat:
         self.start = start
         """The position at which the site starts: how many samples count as read already."""
         self.skip = start
-        """How many samples it skips to get there. Callers set this to 0 if the stream is already
-        there, or is reshuffled instead."""
+        """How many samples it skips to get there; 0 after `cancel_skip`."""
         self._num_added = len(run.added_at)
         """How many added seats are recorded in `shared`."""
         self.shared = torch.full((_ADDED_AT + MAX_ADDED_STREAM_SEATS,), NEVER, device="cpu")
@@ -69,6 +68,14 @@ class StreamSeat:
     def num_skipped(self) -> int:
         """How many samples have been skipped so far. This shows that a long skip hasn't hung."""
         return int(self.shared[_NUM_SKIPPED])
+
+    def cancel_skip(self) -> None:
+        """Skip nothing, because the stream is already at `start`, or is read from its beginning."""
+        self.skip = 0
+
+    def share_with_workers(self) -> None:
+        """Move the seat's state to shared memory, so that a loader's worker processes see it."""
+        self.shared.share_memory_()  # type: ignore[no-untyped-call]
 
     def stepped(self, run: RunProgress) -> None:
         """Take note of seats that the run has added. Call this after each step."""

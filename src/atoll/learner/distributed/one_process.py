@@ -29,7 +29,7 @@ log = logging.getLogger("atoll.learner")
 class OneProcess:
     """Carries out the driver's operations in the training thread, for a learner with one process.
 
-    While the loop trains, `cross` does the operations and reports to the driver.
+    While the loop trains, `cross_boundary` does the operations and reports to the driver.
     `wait_until_joined` does the same without steps until every fragment has arrived, and `leave`
     does so until the remaining work has been sent.
 
@@ -58,7 +58,7 @@ class OneProcess:
         """Whether the loop has to end. `was_told`: this process got a signal to leave."""
         return was_told
 
-    def cross(self, report: StepReport) -> None:
+    def cross_boundary(self, report: StepReport) -> None:
         """Cross a boundary: do the driver's operations, and report the step."""
         # Read this before reporting: the syncer's answer to the report assumes one more step.
         self.must_stop = self.channel.progress.must_stop
@@ -76,9 +76,9 @@ class OneProcess:
             self.channel.wake.wait(POLL_S)
             self.channel.wake.clear()
 
-    def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
+    def idle_until(self, report: StepReport, is_over: Callable[[], bool]) -> None:
         """Do the operations without training, until `is_over()`."""
-        self.cross(report)
+        self.cross_boundary(report)
         while not is_over():
             self._wait_and_cross(report, POLL_S)
 
@@ -107,7 +107,7 @@ class OneProcess:
         limit_s = leave.limit_s
         if limit_s <= 0:
             return
-        self.cross(report)
+        self.cross_boundary(report)
         self.driver.tell(leave)
         if not self._has_stopped:
             text = "%s is leaving; sending its remaining work (up to %.0f s, Ctrl-C to skip)"
@@ -150,4 +150,4 @@ class OneProcess:
         self.channel.wake.wait(min(left_s, POLL_S))
         self.channel.wake.clear()
         if self.operations.ready:
-            self.cross(report)
+            self.cross_boundary(report)

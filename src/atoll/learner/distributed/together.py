@@ -119,7 +119,9 @@ class Together:
         """
         return self.leaves_within_s < math.inf
 
-    def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
+    def cross_boundary(
+        self, report: StepReport, *, is_closing: bool = False, stop: bool = False
+    ) -> None:
         """Cross a boundary: do the operations that were ready in all processes at the previous
         boundary, and send this process's status.
 
@@ -148,7 +150,7 @@ class Together:
         """Do operations, without training, until `should_stop` is true in the first process."""
         while True:
             stop = self.driver is not None and should_stop(self.driver)
-            self.cross(report, is_closing=is_closing, stop=stop)
+            self.cross_boundary(report, is_closing=is_closing, stop=stop)
             if self.channel.cause is not None:  # a thread has crashed, in some process
                 return
             # The first process may have asked to stop an earlier call, before it began to close.
@@ -161,13 +163,13 @@ class Together:
         """Do operations, without training, until `condition()` is true, the run is over, or the
         time runs out. All processes return together.
         """
-        self.cross(report)
+        self.cross_boundary(report)
         until_s = self.now_s + limit_s
         while not condition() and self.now_s < until_s and self.channel.over is None:
             time.sleep(PAUSE_S)
-            self.cross(report)
+            self.cross_boundary(report)
 
-    def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
+    def idle_until(self, report: StepReport, is_over: Callable[[], bool]) -> None:
         """Do operations, without training, until `is_over()` is true or the run is over."""
         self.wait(report, is_over, math.inf)
 
