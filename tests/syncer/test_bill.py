@@ -30,7 +30,7 @@ def test_sites_count_while_they_are_in_the_run_and_downtime_counts_too(
         machine_prices={"box": 0.75},
         site_prices={"lab": 10.0},
     )
-    driver = mock.Mock(phase="training", times={})
+    driver = mock.Mock(phase="training", phase_began_at={})
     context, everybody = driver.context, driver.run.state.roster.everybody
     context.settings.service, context.in_bucket = service, False
     context.counts.bytes_out = 4 * 10**9
@@ -84,7 +84,7 @@ def test_cost_and_hours_survive_without_the_history_and_the_status(
     shutil.rmtree(root / RUN / "doc")
     with serving(root, settings) as service:
         assert service.monitor.bill.cost == pytest.approx(before["cost"]) and before["cost"] > 0
-        assert service.driver.times["training"] == before["times"]["training"]
+        assert service.driver.phase_began_at["training"] == before["times"]["training"]
 
 
 def test_syncer_stops_if_it_can_no_longer_enforce_its_limits(tmp_path: Path) -> None:
@@ -103,6 +103,6 @@ def test_limits_hold_after_an_error_in_the_dashboards_history(
         client = begun(service.address.port)
         with mock.patch.object(service.monitor.history, "add", side_effect=ZeroDivisionError):
             until(lambda: "ZeroDivisionError" in caplog.text, "that the error is logged")
-        service.driver.times["training"] -= 3600
+        service.driver.phase_began_at["training"] -= 3600
         until(lambda: service.driver.phase != "training", "that the run is ending")
         client.leave()

@@ -186,10 +186,10 @@ def test_max_hours_ends_a_run_but_a_clock_that_jumps_does_not(
 ) -> None:
     with serving(tmp_path, settings_of(max_hours=1.0), new=True) as service:
         client, driver = begun(service.address.port), service.driver
-        until(lambda: "training" in driver.times, "that it trains")
+        until(lambda: "training" in driver.phase_began_at, "that it trains")
         tomorrow_s = time.time() + 86_400
         monkeypatch.setattr(time, "time", lambda: tomorrow_s)
         assert service.monitor.bill.over_limit() == ""
-        driver.times["training"] -= 3600
+        driver.phase_began_at["training"] -= 3600
         assert client.await_phase(ENDED).why == "it reached max_hours = 1"
         client.leave()

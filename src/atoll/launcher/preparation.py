@@ -9,7 +9,7 @@ longer names, is *left off*.
     make_parts        poll the places, choose the syncer's, build the parts, check that they can
                       run there, and write the run's keys and settings on this machine
     install           upload the working folder and Atoll, and run the setup command
-    remove_left_off   remove the parts that are no longer in the run
+    remove_obsolete   remove the parts that are no longer in the run
     routes.connect    once the syncer runs, check that each site reaches it (`site_routes.py`)
 
 The parts are kept in `KnownRun.parts`, where the later steps read them. The *run's folder* is on
@@ -266,7 +266,7 @@ class Preparation:
         self._errors.try_all(upload_to_machine, machines[:1])
         self._errors.try_all(upload_to_machine, machines[1:])
 
-    def remove_left_off(self) -> Iterator[str]:
+    def remove_obsolete(self) -> Iterator[str]:
         """Stop and remove the parts that are no longer in the run, after fetching their files.
 
         Places that don't answer are skipped. The next `atoll up` or `atoll down` tries them again.

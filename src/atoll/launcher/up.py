@@ -1,12 +1,14 @@
 """The driver of `atoll up`: starts the parts of a run that aren't running, and follows the run.
 
-    prepare   check the machines, upload the code, and run the setup (`preparation.py`)
-    start     the syncer; then the sites, once they are known to reach it
-    follow    poll the run and report on it, until no site remains
+    `_start`          check the machines, upload the code, and run the setup (`preparation.py`)
+    `_start_syncer`   start the syncer, and wait until it answers
+    `_start_sites`    check that the sites can reach it, start them, and wait until they train
+    `run`             poll the run and report on it, until no site remains
 
-A *part* is the syncer or a site. Its *place* (`on` in the run file) is a machine or cluster, which
-is accessed through an *engine*. `Launch` does the I/O, and yields the progress for `cli/up.py` to
-display. `what_to_start.py` decides which parts to start, and `LaunchCore` how to react to a poll.
+A *part* is the syncer or a site. Its *place* (`part.table.on`, from the run file) is a machine or
+cluster, which is accessed through an *engine*. The place `HERE` is this machine. `Launch` does the
+I/O, and yields the progress for `cli/up.py` to display. `what_to_start.py` decides which parts to
+start, and `LaunchCore` how to react to a poll.
 
 Repeating the command is safe: parts that already run as requested are left alone. If a new part
 fails before all sites have taken a step, everything that this command has started is stopped again.
@@ -63,7 +65,8 @@ LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume 
 STAGE_LABELS = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
 """What the user sees for a running site's stage, where that differs from the stage's name."""
 PHASE_LABELS = {"waiting": "queued", "over": "finished"}
-"""What the user sees for a site's phase, where that differs from the phase's name."""
+"""What the user sees for a site's phase, where that differs from the phase's name. The engine
+reports the *phase*. Within the phase "running", the site's supervisor reports the *stage*."""
 
 
 class Launch:
@@ -79,6 +82,7 @@ class Launch:
         """The run's parts, their last known states, and the syncer's last status."""
         self.core = LaunchCore(self.known)
         self.places = Places(request.file.name, request.folder)
+        """The engine of each place."""
         self.progress = Progress()
         """What the user sees. `run` changes this one object, and yields it again and again."""
         self.began_s = time.monotonic()
@@ -120,7 +124,9 @@ class Launch:
                 if not self.request.detaches:
                     yield from self._poll_until_next_stage()
             except EngineError:
-                if self.known.was_stopped:  # the syncer has stopped the sites, so the start failed
+                # A start can still fail this late: the syncer has stopped the run at its
+                # beginning, and a part that we started has failed.
+                if self.known.was_stopped:
                     with self.folder.locked():
                         yield from self._roll_back()
                 raise
@@ -135,30 +141,24 @@ class Launch:
     def _start(self) -> Iterator[Progress]:
         """Prepare and start the syncer and the sites, and wait until the sites train."""
         known, preparation = self.known, self._preparation
+        # Each method of `preparation` is a generator that yields a description of each step.
         yield from map(self._set_doing, preparation.make_parts())
         self._stop_local_parts_at_exit()
         to_start = parts_to_start(known)
         syncer = known.parts[SYNCER]
-        if syncer not in to_start and known.has_ended:  # an unchanged run that has finished
+        starts_syncer = syncer in to_start
+        if not starts_syncer and known.has_ended:  # an unchanged run that has finished
             self.core.skip_start()
             self.was_over = True
             return
         yield from map(self._set_doing, preparation.install(to_start))
-        yield from map(self._set_doing, preparation.remove_left_off())
+        yield from map(self._set_doing, preparation.remove_obsolete())
 
-        yield self._set_doing("starting the syncer")
-        self.began_s = time.monotonic()
-        self.core.notices.show_events_after(time.time())
-        if syncer in to_start:
-            if self.request.store:  # lets an old syncer at another place see that it is replaced
-                documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
-            self._restart(syncer)
-        yield from self._await_syncer()
-        if (
-            known.has_ended and not known.continues
-        ):  # only the syncer knew that the run had finished
+        yield from self._start_syncer(syncer, is_already_up=not starts_syncer)
+        # The places didn't show that the run had finished, but the syncer's answer may.
+        if known.has_ended and not known.continues:
             self.was_over = True
-            if syncer in to_start:  # otherwise it would keep running, to serve the model
+            if starts_syncer:  # otherwise it would keep running, to serve the model
                 self._engine(SYNCER).stop(SYNCER)
             return
 
@@ -170,20 +170,36 @@ class Launch:
                 yield from map(self._set_doing, preparation.install(exited_sites))
                 to_start += exited_sites
         yield from self._start_sites([part for part in to_start if part is not syncer])
-        if not known.started:
+        if not known.started:  # the names of the parts that this command has started
             self.say("run", ALREADY_UP)
+
+    def _start_syncer(self, syncer: Part, is_already_up: bool) -> Iterator[Progress]:
+        """Start the syncer unless it is up, and wait until it answers."""
+        yield self._set_doing("starting the syncer")
+        self.began_s = time.monotonic()
+        self.core.notices.show_events_after(time.time())
+        if not is_already_up:
+            if self.request.store:
+                # Record the syncer's place in the run's bucket or shared folder, so that an old
+                # syncer at another place sees that it is replaced.
+                documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
+            self._restart(syncer)
+        yield from self._await_syncer()
 
     def _start_sites(self, sites: list[Part]) -> Iterator[Progress]:
         """Start these sites, and wait until they train or are queued. The syncer must be up."""
         assert self._watcher is not None
         invite = self._watcher.invite
         yield from self._send_earlier_model(invite)
+        # Tell the syncer about sites that finished while it was down.
         for action in unreported_finishes(self.known, sites):
             self._carry_out(action)
         send_site_list(self.known, self._watcher, starts_sites=bool(sites))
         # Only after `send_site_list`, because a new site may have the data of a removed site.
         revoke_removed_sites(self.known, self.folder, invite)
-        sites = self._preparation.routes.connect(without_finished_sites(self.known, sites))
+        sites = without_finished_sites(self.known, sites)
+        # Tests that the sites reach the syncer, and adds any that need a restart for a new route.
+        sites = self._preparation.routes.connect(sites)
         in_parallel(self._restart, sites)
         self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
@@ -247,7 +263,7 @@ class Launch:
                 f"syncer ({engine.on}): another run's syncer answers at its port, "
                 f"{syncer.port}: end that run{other_fix}"
             ) from error
-        self.folder.syncer_ran_flag.touch()
+        self.folder.syncer_ran_flag.touch()  # tells later commands that the run may have a model
         self.dashboard = "" if self.known.has_ended else dashboard_address(invite)
         if self.dashboard:
             # With TLS the address contains a credential, which mustn't end up in a log.
@@ -269,7 +285,7 @@ class Launch:
         here = self.places[HERE]
         assert isinstance(here, Here)
         if not self.request.detaches:
-            here.parts_to_tie = set(self.known.parts)
+            here.parts_to_tie = set(self.known.parts)  # a tied part stops when this process exits
             if self.known.has_remote_parts:
                 here.parts_to_tie.remove(SYNCER)
         if self.known.parts[SYNCER].table.on == HERE and self.known.has_remote_parts:
@@ -280,7 +296,7 @@ class Launch:
     def _poll_until_next_stage(self) -> Iterator[Progress]:
         """Poll, and carry out the core's actions, until the core has reached its next stage.
 
-        stage       called by         returns once
+        core.stage  called by         returns once
         syncer      `_await_syncer`   the syncer answers
         sites       `_start_sites`    each started site has taken a step, or is queued
         following   `run`             no site is running or queued any more
@@ -335,8 +351,9 @@ class Launch:
             invite = invite_at(self.folder.root)
             local_log = self.folder.blobs() if engine.on == HERE else None
             self._watcher = Watcher(invite, local_log)
-        # The syncer has exited, but its last answer was from before the end. A watcher that can
-        # read the syncer's files (`blobs`) finds the final status by itself.
+        # `has_ended` is also true if the syncer has exited with 0, but its last answer was from
+        # before the end. A watcher that can read the syncer's files (`blobs`) then finds the final
+        # status by itself.
         has_missed_end = self.known.has_ended and self.known.status.get("phase") != ENDED
         if has_missed_end and self._watcher.blobs is None:
             with suppress(EngineError):
@@ -374,12 +391,12 @@ class Launch:
                 lines = last_command_lines(self._logs.tail(name))
                 if lines:
                     self.say(name, "has finished with these lines:", lines)
-            case "finish":
+            case "finish":  # the site's loop has ended, but the syncer hasn't heard of it
                 assert self._watcher is not None
                 tell_done(
                     self._watcher.invite, name, self.known.states[name].node.finished_steps or 0
                 )
-            case "give_up":
+            case "give_up":  # the site has failed for good
                 assert self._watcher is not None
                 tell_given_up(self._watcher.invite, name)
             case "stop":
@@ -389,6 +406,7 @@ class Launch:
                     self.say(name, f"isn't needed, but may be left on {engine.on}: {error}")
 
     def _engine(self, name: str) -> Engine:
+        """The engine of the place where the part `name` runs."""
         return self.places[self.known.parts[name].table.on]
 
 

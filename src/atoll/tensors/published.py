@@ -88,7 +88,7 @@ class Published(Version):
         for tile, (full, increments) in zip(tiles, update.tiles, strict=True):
             # A tile is a chunk of the fragment. Compute its values in its own padded layout, and
             # then move them to their positions in `flat`.
-            values = packed(tile, flat, is_blank=True)
+            values = packed(tile, flat, copy_values=False)
             if full is not None:
                 values.copy_(full.values())
             else:

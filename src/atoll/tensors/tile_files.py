@@ -3,6 +3,10 @@
 The same bytes go over the network and into the store. A file is an 8-byte header that names its
 codec (`tiles.MAGIC`), followed by the encoded values. Its size follows from the codec and the
 layout, so the size is checked before anything is decoded.
+
+A tile holds parts of one or more tensors, called *spans*, each followed by zero padding. A *flat
+fragment* holds the values of all its tiles without padding. `packed` and `unpack_` convert between
+the two, using each span's slices `in_tile` and `in_fragment`.
 """
 
 from __future__ import annotations
@@ -33,7 +37,8 @@ class TileFile:
     @classmethod
     def empty(cls, codec: Codec, size: int) -> TileFile:
         """Allocate a file with a header, whose values still have to be written."""
-        raw = fresh_bytes(file_bytes(codec, size), recycle=codec in CODE_BYTES)
+        is_quantized = codec in CODE_BYTES  # only these small files keep their memory for reuse
+        raw = fresh_bytes(file_bytes(codec, size), recycle=is_quantized)
         byte_view(raw)[:HEADER_BYTES] = MAGIC + codec.encode()
         return cls(codec, size, raw)
 
@@ -93,16 +98,16 @@ def codec_in(header: bytes) -> Codec:
     raise ValueError(f"a tile's file can't begin with {header!r}")
 
 
-def packed(tile: Tile, flat: Tensor, is_blank: bool = False) -> Tensor:
+def packed(tile: Tile, flat: Tensor, *, copy_values: bool = True) -> Tensor:
     """Extract a tile's values from a flat fragment, with zero padding after each tensor.
 
-    The result may be a view of `flat`. With `is_blank`, the values aren't copied: write to the
-    result, and then call `unpack_`.
+    The result may be a view of `flat`. Pass `copy_values=False` if you only need a buffer to
+    overwrite, and then call `unpack_`.
     """
-    if tile.spans[0].numel == tile.size:
+    if tile.spans[0].numel == tile.size:  # a single span without padding
         return flat[tile.spans[0].in_fragment]
     values = flat.new_zeros(tile.size)
-    if not is_blank:
+    if copy_values:
         for span in tile.spans:
             values[span.in_tile] = flat[span.in_fragment]
     return values

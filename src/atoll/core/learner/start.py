@@ -19,7 +19,8 @@ A learner that joins a version or two late also starts from its own weights, and
 trains. A learner that joins later than that downloads the model first.
 
 A `Holding` is the learner's state for one fragment of the model. Its `latest`, `fetched` and `base`
-are the newest announced, downloaded and installed versions; -1 means none.
+are the newest announced, downloaded and installed versions; -1 means none. Its `install` is set
+while the training loop has been told to install a version, but hasn't done so yet.
 """
 
 from __future__ import annotations
@@ -128,9 +129,8 @@ class LearnerStart:
             return False  # the run's digest is different, or hasn't been announced yet
         if any(holding.install for holding in state.holdings):
             return False  # an install that was ordered while joining would overwrite the first step
-        is_up_to_date = (
-            self._is_version_0_saved() and self._num_ready_fragments() == self.settings.P
-        )
+        num_fragments = self.settings.P
+        is_up_to_date = self._is_version_0_saved() and self._num_ready_fragments() == num_fragments
         return is_up_to_date or state.now_s >= self._wait_until_s()
 
     def _num_ready_fragments(self) -> int:
@@ -148,7 +148,8 @@ class LearnerStart:
         Each fragment gets an equal part of `WAIT_S`. With eight fragments, the first has to be
         ready after 2.5 s, and the second after 5 s.
         """
-        allowed_s = WAIT_S * (self._num_ready_fragments() + 1) / self.settings.P
+        num_fragments = self.settings.P
+        allowed_s = WAIT_S * (self._num_ready_fragments() + 1) / num_fragments
         return self.state.own_weights.read_s + allowed_s
 
     def next_deadline_s(self) -> float:

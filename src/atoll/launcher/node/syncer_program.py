@@ -1,8 +1,14 @@
 """Runs `atoll syncer` under a supervisor, on a node that `atoll up` has set up.
 
-`atoll part` calls `supervise_syncer`. A syncer that crashes is restarted, and resumes the run from
-its log. It isn't restarted once the run has ended, another syncer has taken over, or it has
-reported a mistake that the user must fix. That is exit code 2, `site.MISTAKE`.
+`atoll part` calls `supervise_syncer` with a `Part`, which describes what this node should run. When
+the syncer exits, the first row that applies decides what the supervisor does:
+
+    another syncer has taken over              exit with `site.MISTAKE` (2): the user has to act
+    the syncer reports a user's mistake        the same
+    it exited in order, and the run has ended  exit with 0, unless `part.keeps_serving` is set
+    a stop signal came in a suspended run      exit with `site.MISTAKE`: it needs `atoll up` again
+    a stop signal came                         exit with 75, which lets a scheduler start it again
+    anything else, such as a crash             restart the syncer, which resumes from its log
 """
 
 from __future__ import annotations
@@ -38,22 +44,24 @@ FENCED = 3
 """The syncer's exit code if another syncer has taken over the run."""
 POLL_S = 60.0
 """How often to check whether the run has ended or is suspended."""
-LEAVE_S = 40.0
+STOP_TIMEOUT_S = 40.0
 """How long the syncer gets after a stop signal, to write a last snapshot."""
 
 
 def supervise_syncer(part: Part, home: Path) -> ExitReason:
     """Run the syncer on this node, and return why it has ended. `home` is the part's folder."""
-    if part.table.on == HERE:  # on the user's machine, the run folder exists already
+    is_on_users_machine = part.table.on == HERE
+    if is_on_users_machine:  # the run folder exists already
         folder = RunFolder(Path(part.table.folder))
     else:
         folder = RunFolder(home / syncers_folder(part.run_id))
-        for name, text in part.files.items():
+        for name, text in part.files.items():  # the invite and the keys
             (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
             replace_private(folder.root / name, text.encode())
     folder.save_settings(parse(tomllib.loads(part.settings)))
     program = SyncerProgram(part, folder)
-    if part.max_alone_s and not part.keeps_serving:
+    may_stop_when_unused = part.max_alone_s and not part.keeps_serving  # 0 means no time limit
+    if may_stop_when_unused:
         new_thread("needless", program.stop_when_unused, on_crash=exit_on_crash).start()
     # Another node would rarely help: a syncer mostly fails because its store is unreachable.
     restarts = Restarts(may_move=False, healthy_s=part.healthy_s)
@@ -69,9 +77,12 @@ class SyncerProgram:
 
     def command(self) -> CommandLine:
         """The syncer's command, with the path of the run's settings as its last argument."""
-        words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
+        settings_path = self.folder.resolved
+        words = [*shlex.split(self.part.table.command), str(settings_path)]
+        # A run in a bucket or shared folder can move to another machine. The syncer compares its
+        # own placement with the one in the store, to see whether it has been replaced.
         placement = {site.PLACEMENT: self.part.placement} if self.part.has_store else {}
-        return CommandLine(words, dict(os.environ) | placement, leave_s=LEAVE_S)
+        return CommandLine(words, dict(os.environ) | placement, leave_s=STOP_TIMEOUT_S)
 
     def why_not_joining(self, attempt: Attempt) -> str:
         """Why the syncer doesn't answer yet. For a syncer, "joined" means that it answers."""
@@ -82,6 +93,7 @@ class SyncerProgram:
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
         """Decide from the exit code and the run's saved phase whether to exit or restart."""
+        got_stop_signal = attempt.is_stopped
         if attempt.exit_code == FENCED:
             return ExitReason(site.MISTAKE, "another syncer has taken over the run")
         if attempt.exit_code == site.MISTAKE:
@@ -90,12 +102,12 @@ class SyncerProgram:
             return ExitReason(site.MISTAKE, why)
         # With `keeps_serving`, the syncer is restarted even after the run's end, because `atoll
         # down` has to fetch the model from it.
-        has_exited_in_order = attempt.exit_code == 0 or attempt.is_stopped
+        has_exited_in_order = attempt.exit_code == 0 or got_stop_signal
         if has_exited_in_order and not self.part.keeps_serving and self._saved_phase() == ENDED:
             return RUN_IS_OVER
-        if attempt.is_stopped and self._saved_phase() == SUSPENDED:
+        if got_stop_signal and self._saved_phase() == SUSPENDED:
             return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to go on")
-        if attempt.is_stopped:
+        if got_stop_signal:
             return STOPPED
         # A syncer that has answered counts as having worked. Any other error is taken to be
         # temporary, like an outage, so the syncer gets the longest series of restarts.

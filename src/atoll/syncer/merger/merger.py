@@ -199,7 +199,7 @@ class Merger:
         writer = TileWriter(self.blobs, name)
 
         def fold_tile(tile: Tile) -> None:
-            writer.full(tile, TileFile.of("fp32", reader.values(chain, tile)))
+            writer.write_full_tile(tile, TileFile.of("fp32", reader.values(chain, tile)))
 
         with as_merger_failed():
             parallel_map(self._fold_pool, fold_tile, self._own_tiles[fragment])

@@ -49,7 +49,7 @@ class _UploadState:
     """The tiles of one upload that have arrived so far."""
 
     writer: TileWriter | None
-    """Writes the tiles of version 0 straight to the store. None for a pseudo-gradient."""
+    """Writes the tiles of version 0 to the store. It is set if and only if `upload.is_initial`."""
     tiles: dict[int, Measured] = field(default_factory=dict)
     """A pseudo-gradient's tiles with their norms, by tile number."""
     digests: dict[int, str] = field(default_factory=dict)
@@ -86,7 +86,8 @@ class UploadedTiles:
         self._own_tiles = own_tiles
         self._readers = thread_pool("read", READERS)
         self._lock = threading.Lock()
-        """Guards changes to `_uploads`, `_dropped` and the state of each upload."""
+        """Guards changes to `_uploads`, `_dropped` and the dicts in each upload's state. Single
+        lookups don't take it, nor does `is_finite`, which only ever changes to False."""
         self._uploads: dict[int, _UploadState] = {}
         """By the upload's number."""
         self._dropped: OrderedDict[int, None] = OrderedDict()
@@ -102,13 +103,13 @@ class UploadedTiles:
         """A checked pseudo-gradient's tiles with their norms, by tile number."""
         return self._uploads[upload_number].tiles
 
-    def has(self, upload: UploadId, tile: int) -> bool:
+    def has(self, upload: UploadId, tile_number: int) -> bool:
         """Whether a tile has already arrived, so that a second copy can be discarded."""
-        return tile in self._state_of(upload).arrived
+        return tile_number in self._state_of(upload).arrived
 
     @contextmanager
     def receiving(
-        self, upload: UploadId, tile: int, num_bytes: int, stop: Callable[[], None]
+        self, upload: UploadId, tile_number: int, num_bytes: int, stop: Callable[[], None]
     ) -> Iterator[Tensor]:
         """Provide a buffer to receive a tile into. `stop` is called if the upload is dropped
         meanwhile, or the same tile is sent again, so a slow sender can't hold more than the syncer
@@ -116,8 +117,8 @@ class UploadedTiles:
         """
         state = self._state_of(upload)
         with self._lock:
-            stop_earlier = state.stop_receiving.get(tile)
-            state.stop_receiving[tile] = stop
+            stop_earlier = state.stop_receiving.get(tile_number)
+            state.stop_receiving[tile_number] = stop
             is_dropped = upload.number in self._dropped
         if stop_earlier is not None:
             stop_earlier()
@@ -127,8 +128,8 @@ class UploadedTiles:
             yield fresh_bytes(num_bytes)
         finally:
             with self._lock:
-                if state.stop_receiving.get(tile) is stop:
-                    del state.stop_receiving[tile]
+                if state.stop_receiving.get(tile_number) is stop:
+                    del state.stop_receiving[tile_number]
 
     def keep(self, upload: UploadId, tile_number: int, raw: Tensor, is_protected: bool) -> None:
         """Store a tile that has arrived. Raises ValueError if it is malformed. `is_protected` means
@@ -137,8 +138,7 @@ class UploadedTiles:
         state = self._state_of(upload)
         tile = self._tiles[upload.fragment][tile_number]
         file = TileFile.read(raw, tile)
-        uplink_allowed = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
-        allowed = ["fp32", "bf16"] if upload.is_initial else sorted(uplink_allowed)
+        allowed = self._allowed_codecs(upload, tile)
         if file.codec not in allowed:
             raise ValueError(f"the codec has to be {' or '.join(allowed)}, not {file.codec}")
         if state.writer is not None:  # version 0
@@ -146,7 +146,7 @@ class UploadedTiles:
                 if not file.is_finite():
                     state.is_finite = False
                 elif upload.number not in self._dropped:
-                    state.writer.full(tile, file)
+                    state.writer.write_full_tile(tile, file)
             return
         measured = measure_tile(FASTEST, tile, file)
         digest = "" if is_protected else tile_digest(file.body)
@@ -156,6 +156,13 @@ class UploadedTiles:
             state.tiles[tile_number] = measured
             if not is_protected:
                 state.digests[tile_number] = digest
+
+    def _allowed_codecs(self, upload: UploadId, tile: Tile) -> Sequence[str]:
+        """The codecs in which this tile of an upload may arrive."""
+        if upload.is_initial:
+            return ["fp32", "bf16"]  # the initial weights must be exact
+        # `tile.codec` returns its argument, except that tiles of buffers always use fp32.
+        return sorted({tile.codec(codec) for codec in uplink_codecs(self._uplink)})
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
         """Check whether an upload is complete and intact. `digests` has the digest of each tile,
@@ -181,7 +188,7 @@ class UploadedTiles:
             absent = missing()
             if absent:
                 return Checked(missing=tuple(tile.number for tile in absent))
-            if state.writer is None:
+            if state.writer is None:  # a pseudo-gradient
                 return _check_pseudo_gradient(state, own_tiles)
             saved = state.writer.finish(self._merger_number)
         # Version 0 is already in the store, so its damaged tiles can't be replaced one by one.
@@ -213,7 +220,7 @@ class UploadedTiles:
             self._dropped[upload_number] = None
             if len(self._dropped) > DROPPED_KEPT:
                 self._dropped.popitem(last=False)
-            state = self._uploads.pop(upload_number, None) or _UploadState(None)
+            state = self._uploads.pop(upload_number, None) or _UploadState(writer=None)
             stops = list(state.stop_receiving.values())
         for stop in stops:
             stop()
@@ -223,9 +230,8 @@ class UploadedTiles:
         with self._lock:
             if upload.number in self._uploads:
                 return self._uploads[upload.number]
-            state = _UploadState(
-                TileWriter(self._blobs, upload.into) if upload.is_initial else None
-            )
+            writer = TileWriter(self._blobs, name=upload.into) if upload.is_initial else None
+            state = _UploadState(writer)
             if upload.number not in self._dropped:
                 self._uploads[upload.number] = state
             return state
@@ -233,6 +239,8 @@ class UploadedTiles:
 
 def _check_pseudo_gradient(state: _UploadState, own_tiles: Sequence[Tile]) -> Checked:
     """Describe a complete pseudo-gradient. A huge or NaN value shows as an infinite norm."""
-    is_finite = all(inf not in tile.squares for tile in state.tiles.values())
+    squared_norms = (norm for measured in state.tiles.values() for norm in measured.squares)
+    is_finite = inf not in squared_norms
+    # Buffers, such as BatchNorm statistics, are always fp32, whichever codec the learner chose.
     codecs = {state.tiles[tile.number].file.codec for tile in own_tiles if not tile.is_buffer}
     return Checked(is_finite=is_finite, codecs=frozenset(codecs))

@@ -176,7 +176,7 @@ class TileWriter:
         self.increments[name] = increment.file
         self._record(tile, increment)
 
-    def full(self, tile: Tile, file: TileFile) -> None:
+    def write_full_tile(self, tile: Tile, file: TileFile) -> None:
         """Write all values of a tile. If it was written before, the first file stays."""
         if tile.number in self.saved:
             return
@@ -225,5 +225,5 @@ def write_full(
     """Write a full copy of a fragment without any mergers."""
     writer = TileWriter(blobs, name)
     for tile in tiles:
-        writer.full(tile, TileFile.exact(values_of(tile)))
+        writer.write_full_tile(tile, TileFile.exact(values_of(tile)))
     return writer.finish(merger=0)
