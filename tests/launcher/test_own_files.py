@@ -8,7 +8,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from atoll.common.protocol import site
-from atoll.learner.adapter import own_files, written_files
+from atoll.learner.adapter import output_remarks, own_files, written_files
 from atoll.learner.unedited import hooks
 
 
@@ -17,7 +17,7 @@ def shared_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(site.CLAIMS, str(tmp_path))
     monkeypatch.setattr(written_files, "_warned_about", [])
-    monkeypatch.setattr(own_files, "_remarks", [])
+    monkeypatch.setattr(output_remarks, "_remarks", [])
 
 
 def test_sites_that_write_the_same_result_are_warned_once(
@@ -42,19 +42,21 @@ def test_output_folder_is_only_mentioned_if_it_is_used(monkeypatch: pytest.Monke
         for folder in ("unused", "out"):
             arguments = SimpleNamespace(output_dir=folder, push_to_hub=False)
             own_files.separate_arguments(arguments)
-        own_files.note_if_moved(arguments.output_dir)
-    assert "out-bob" in own_files.remarks() and "unused-bob" not in own_files.remarks()
+        own_files.remark_if_moved(arguments.output_dir)
+    assert "out-bob" in output_remarks.as_text() and "unused-bob" not in output_remarks.as_text()
 
 
 def test_unknown_script_is_told_of_a_shared_folder_and_hub(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["train.py", "--output_dir=out", "--push_to_hub"])
     monkeypatch.setenv(site.NAME, "ann")
-    own_files.note_options()
-    assert not own_files.remarks()
+    own_files.check_command_line()
+    assert not output_remarks.as_text()
     monkeypatch.setenv(site.NAME, "bob")
     monkeypatch.setenv(site.KEEPS_OFF_HUB, "1")
-    own_files.note_options()
-    assert "ann also writes to out" in own_files.remarks() and "hub" in own_files.remarks()
+    own_files.check_command_line()
+    assert (
+        "ann also writes to out" in output_remarks.as_text() and "hub" in output_remarks.as_text()
+    )
 
 
 def test_any_class_of_a_hooked_module_is_kept_off_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:

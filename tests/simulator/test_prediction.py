@@ -54,7 +54,7 @@ def test_extrapolated_time_is_that_of_the_whole_job() -> None:
     setup = regions(100.0, num=2, params=10**9, steps=2000, pretrained=True)
     setup = replace(setup, sites=tuple(replace(site, pauses=((200, 30),)) for site in setup.sites))
     whole = PlayedJob(job_of(setup)).play()
-    assert predict(setup).played_s == pytest.approx(whole.took_s, rel=0.02)
+    assert predict(setup).uninterrupted_s == pytest.approx(whole.took_s, rel=0.02)
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
 def test_short_first_rounds_cost_traffic() -> None:
     site = PredictedSite("a", 1.0, step_tokens=1, egress_per_gb=1.0)
     setup = Setup(10**9, (site,), tokens=2400, pretrained=True)
-    steady = Prediction(setup, 8, 24, 24, "bf16", "bf16", played_s=2400.0)
+    steady = Prediction(setup, 8, 24, 24, "bf16", "bf16", uninterrupted_s=2400.0)
     assert steady.cost["egress"] == pytest.approx(100 * 2)
     # The first 80 rounds grow from 6 steps to 24, and take 1,152 steps. 52 more rounds follow.
     assert replace(steady, first_H=6).cost["egress"] == pytest.approx(132 * 2)

@@ -65,7 +65,7 @@ def _simulate(setup: Setup) -> Prediction:
         H=max(shortest.H, min_round_steps),
         first_H=max(shortest.first_H, min_round_steps),
         interval=interval,
-        played_s=played.took_s,
+        uninterrupted_s=played.took_s,
         start_s=played.start_s,
         tau=played.tau,
     )

@@ -29,15 +29,17 @@ class Prediction(SyncerLoad):
 
     Its formulas use these inherited values:
 
-        setup     the model, the sites and the syncer
-        P         the number of fragments
-        H         the steps per round. The first rounds are shorter, and begin with `first_H`
-        step_s    the step time of the fastest site, which sets the pace of the rounds
-        round_s   the duration of a round, `H * step_s`
+        setup      the model, the sites and the syncer
+        P          the number of fragments
+        H          the steps per round. The first rounds are shorter, and begin with `first_H`
+        at_first   the same prediction, with `first_H` as its `H`
+        step_s     the step time of the fastest site, which sets the pace of the rounds
+        round_s    the duration of a round, `H * step_s`
+        uplink     the codec of the uploads
     """
 
-    played_s: float = 0.0
-    """How long the run takes without interruptions."""
+    uninterrupted_s: float = 0.0
+    """How long the run takes according to the simulation."""
     start_s: float = 0.0
     """How long it takes until the initial weights are saved, and all sites train."""
     division: int = 1
@@ -60,13 +62,16 @@ class Prediction(SyncerLoad):
         because sharded weights are mostly trained in fp32 even if the model is stored in bf16.
         """
         num_gpus = self.smallest_site.num_processes
-        needs = costs.needs_per_gpu(self.setup.params, self.P, num_gpus, FULL_BYTES, self.uplink)
+        needs = costs.needs_per_gpu(
+            self.setup.params, self.P, num_gpus, value_bytes=FULL_BYTES, codec=self.uplink
+        )
         site_totals = {kind: num_gpus * size for kind, size in needs._asdict().items()}
         return site_totals | {"device": needs.device}
 
     def coding_s(self, site: PredictedSite) -> float:
         """How long each process of a site needs to encode and decode its share in a round."""
-        # The first process does some of the work alone. All processes share the rest.
+        # `LEARNER_S` is a site's CPU time per parameter. Its first process spends `FIRST_PROCESS_S`
+        # of that alone, and all processes share the rest.
         shared_s_per_param = costs.LEARNER_S - costs.FIRST_PROCESS_S
         return shared_s_per_param * self.setup.params / site.num_processes
 
@@ -89,7 +94,8 @@ class Prediction(SyncerLoad):
         An interruption costs the downtime, the time to download the model, and half a round of lost
         work. If that is 900 s, and happens once in two hours, the result is 1 / 1.125 = 0.89.
         """
-        lost_s = site.return_s + self.join_s(site) + self.H * site.step_s / 2
+        downtime_s, download_s = site.return_s, self.join_s(site)
+        lost_s = downtime_s + download_s + self.H * site.step_s / 2
         return 1 / (1 + site.interruptions_per_hour / HOUR_S * lost_s)
 
     @property
@@ -105,7 +111,7 @@ class Prediction(SyncerLoad):
     @property
     def hours(self) -> float:
         """How long the run takes, including interruptions."""
-        return self.played_s / self.goodput / HOUR_S
+        return self.uninterrupted_s / self.goodput / HOUR_S
 
     def _rounds_within(self, num_steps: int) -> int:
         """How many rounds fit into these steps, as rounds grow from `first_H` to `H` steps."""
@@ -122,6 +128,7 @@ class Prediction(SyncerLoad):
         """The run's size: an average site's steps, and the rounds, which the fastest site paces."""
         setup = self.setup
         sites = setup.sites
+        # The run's length is given either in tokens, or in steps of the largest batch.
         largest_batch = max(site.step_tokens for site in sites)
         tokens = setup.steps * largest_batch if setup.steps else setup.all_tokens
         training_s = tokens / sum(site.tokens_s for site in sites)
@@ -136,14 +143,13 @@ class Prediction(SyncerLoad):
         """The hourly cost once the rounds have their full length, by category."""
         setup = self.setup
         sites = setup.sites
-        # Gigabytes per hour: first of one site, then of the syncer.
-        up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
-        sent_gb, received_gb = (HOUR_S * rate / 1e9 for rate in self.syncer_bytes_s)
-        egress = sum(up_gb * site.egress_per_gb for site in sites)
-        egress += sent_gb * setup.syncer.egress_per_gb
+        site_up_gb, site_down_gb = _gb_per_hour(self.up_bytes_s), _gb_per_hour(self.down_bytes_s)
+        syncer_sent_gb, syncer_received_gb = map(_gb_per_hour, self.syncer_bytes_s)
+        egress = sum(site_up_gb * site.egress_per_gb for site in sites)
+        egress += syncer_sent_gb * setup.syncer.egress_per_gb
         requests = 0.0
         if setup.bucket is not None:  # all downloads then come from the bucket
-            egress += (len(sites) * down_gb + received_gb) * setup.bucket.egress_per_gb
+            egress += (len(sites) * site_down_gb + syncer_received_gb) * setup.bucket.egress_per_gb
             requests = hourly_request_cost(self, setup.bucket)
         return {
             "computing": sum(site.price_per_hour for site in sites),
@@ -185,3 +191,7 @@ class Prediction(SyncerLoad):
         """How many times faster this run is than data-parallel training."""
         tokens = sum(site.step_tokens for site in self.setup.sites)
         return self.tokens_s * self.data_parallel_step_s / tokens
+
+
+def _gb_per_hour(bytes_s: float) -> float:
+    return HOUR_S * bytes_s / 1e9

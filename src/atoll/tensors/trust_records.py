@@ -2,7 +2,13 @@
 
 A pseudo-gradient is also called a learner's *work*. Its *strength* is its norm, and its *agreement*
 is its cosine with the others' work. The *usual* strength is the median in a merge. A *guest* is an
-untrusted learner.
+untrusted learner. Work that is too strong is *capped*: scaled down to a limit.
+
+    inputs   a `Claim` for each pseudo-gradient, and the `Sums` that were measured on their values
+    result   a `Verdict`
+    memory   the `WorkHistory`
+
+Only parameters are judged. Buffers, such as BatchNorm's statistics, are just averaged.
 """
 
 from __future__ import annotations
@@ -23,7 +29,8 @@ CHANCE_AGREEMENT = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
 nobody can tell whose work is wrong."""
 FIDELITY: dict[Coding, float] = {USUAL: 1.0, "int2": 0.93}
-"""For each coding, the cosine between normally distributed values and their quantized form."""
+"""For each coding, the cosine between normally distributed values and their quantized form.
+The coding `USUAL` is the run's default codec, and has nothing to do with the usual strength."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,18 +38,18 @@ class Claim:
     """What the syncer's core knows about a pseudo-gradient."""
 
     name: str
-    """The pseudo-gradient's ID."""
+    """The pseudo-gradient's ID: the learner's name, a dot, and more."""
     weight: float
     """The pseudo-gradient's weight in the average, before the weights are normalized."""
     scale: float = 1.0
     """A factor for the pseudo-gradient's values, on top of its share of the average."""
     rounds: float = 1.0
-    """How many rounds' worth of steps it contains."""
+    """How many rounds' worth of steps it contains. A round is one merge of every fragment."""
     is_guest: bool = False
     has_share: bool = False
     """Whether the data is non-IID, so that work is weighted by each site's share of the data."""
     coding: Coding = USUAL
-    """Whether it was sent in the run's usual codec, or in a coarser one."""
+    """Whether it was sent in the run's default codec, or in a coarser one."""
 
     @property
     def learner(self) -> str:
@@ -92,7 +99,7 @@ class _PastMerge(NamedTuple):
 
     numel: int
     usual: float
-    norms: dict[str, float]
+    strengths: dict[str, float]
 
 
 class WorkHistory:
@@ -114,12 +121,15 @@ class WorkHistory:
             del self._agreements[next(iter(self._agreements))]
         return fsum(recent) / len(recent)
 
-    def keep(self, fragment: int, numel: int, usual: float, norms: dict[str, float]) -> None:
+    def record_merge(
+        self, fragment: int, numel: int, usual: float, strengths: dict[str, float]
+    ) -> None:
         """Remember a merge's usual strength, and each learner's strength after capping."""
-        if usual < ABSURD_STRENGTH:  # a new dict, because other merges may be reading this one
-            self._merges = {**self._merges, fragment: _PastMerge(numel, usual, norms)}
+        if usual < ABSURD_STRENGTH:
+            # Make a new dict, because other merges may be reading the old one.
+            self._merges = {**self._merges, fragment: _PastMerge(numel, usual, strengths)}
 
-    def typical(self, numel: int) -> float:
+    def usual_in_model(self, numel: int) -> float:
         """The usual strength in the whole model, for a fragment of this size: the root mean square
         change per value, times sqrt(numel). It is 0 before the first merge.
         """
@@ -129,7 +139,12 @@ class WorkHistory:
         return (squares / known_numel * numel) ** 0.5 if known_numel else 0.0
 
     def shortfall(self, learner: str, fragment: int) -> float:
-        """How much less than usual a learner changed the other fragments, as a sum of squares."""
+        """How much less than usual a learner changed the other fragments, as a sum of squares.
+
+        It may be that much stronger in this fragment. A merge that it wasn't in adds nothing.
+        """
         others = [merge for number, merge in self._merges.items() if number != fragment]
-        shortfall = fsum(usual**2 - norms.get(learner, usual) ** 2 for _, usual, norms in others)
+        shortfall = fsum(
+            merge.usual**2 - merge.strengths.get(learner, merge.usual) ** 2 for merge in others
+        )
         return max(0.0, shortfall)

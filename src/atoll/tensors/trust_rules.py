@@ -77,7 +77,7 @@ class TrustedRules:
     ) -> None:
         self._fragment, self._numel = fragment, numel
         self._rows, self._sums, self._history = rows, sums, history
-        self._model_usual = history.typical(numel)
+        self._model_usual = history.usual_in_model(numel)
         """The usual strength in earlier merges of the whole model, for a fragment of this size."""
         self._norms: dict[str, float] = {}
         """The strength of each learner's work, by the learner's name."""
@@ -110,7 +110,7 @@ class TrustedRules:
                 norms_for_history[claim.learner] = min(norm, limit)
                 accepted.append(_capped(claim, norm, limit))
             kept = accepted
-        self._history.keep(self._fragment, self._numel, usual, norms_for_history)
+        self._history.record_merge(self._fragment, self._numel, usual, norms_for_history)
         return kept
 
     def _without_idle(self, claims: list[Claim], usual_weight: float) -> list[Claim]:

@@ -37,14 +37,13 @@ Make = Callable[[int], DataLoader[Any]]
 
 @pytest.fixture(autouse=True)
 def _as_under_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sampler_hook, "dealers", [])
-    monkeypatch.setattr(sampler_hook, "_watchers", [])
+    monkeypatch.setattr(sampler_hook, "_state", sampler_hook._HookState())
     sampler_hook.watch(lambda: True)
     new_process()
 
 
 def new_process() -> None:
-    sampler_hook.dealers.clear()
+    sampler_hook._state.dealer = None
     sampler_hook._live_samplers.clear()
 
 

@@ -84,7 +84,7 @@ CLAIMS = "ATOLL_CLAIMS"
 Read by `learner/adapter/own_files.py`, so that these sites don't overwrite each other's results.
 """
 KEEPS_OFF_HUB = "ATOLL_KEEPS_OFF_HUB"
-"""Set for all sites but the first. `learner/adapter/own_files.py` then disables `push_to_hub`."""
+"""Set for all sites but the first. `learner/adapter/hub_pushes.py` then disables `push_to_hub`."""
 MUST_TRAIN = "ATOLL_MUST_TRAIN"
 """Set by `atoll up --continue` if the run had ended. If the new config doesn't make the run longer,
 joining then fails, so that the script doesn't overwrite its earlier results.

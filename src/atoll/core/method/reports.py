@@ -5,7 +5,13 @@ joined yet is a request to join, and goes to `join_requests.py`. The report of a
 that has joined, is first validated. Then its step and token counts are stored, which may open or
 close rounds. Finally the syncer acts on what the learner asks for, such as more data.
 
-Reports can arrive out of order. An outdated report only shows that the learner is alive.
+Reports can arrive out of order. An outdated report shows that the learner is alive, and may
+complete the token count of one that has stopped.
+
+A *round* collects the learners' updates to one fragment of the model. A fragment is *due* after
+enough steps, and the syncer then opens its round by *calling* for the updates. A member is *live*
+while it trains, *busy* while it does something else, and *away* while it can't be reached. *News*
+is the syncer's message to a learner, and the *workload* decides about data and learning rates.
 """
 
 from __future__ import annotations
@@ -71,7 +77,7 @@ class Reports:
     def _from_member(self, member: Member, report: msg.LearnerReport) -> None:
         """Handle a report from a learner that has joined."""
         member.heard_s = self.state.now_s
-        is_back = self._members.came_back(member)
+        is_back = self._members.came_back(member)  # this also ends its absence
         if report.number > member.report.number:
             self._apply_report(member, report, is_back)
         else:
@@ -129,15 +135,16 @@ class Reports:
         have nobody left to wait for.
         """
         state, workload = self.state, self._workload
-        self._rounds.count_unmerged(member)
+        self._rounds.count_unmerged(member)  # its work that has yet to be merged
         is_due = False  # whether the new steps may have made a fragment due for its next round
         if has_stepped:
             is_due = state.schedule.report(member.name, member.step)
-        workload.refresh_orders(self._out)
-        may_call_now = intervals.update(state, self.settings, self.run, workload, self._out)
+        workload.refresh_orders(self._out)  # adapts the sites' batch slices and learning rates
+        # This adapts the length of the rounds to the links, so a delayed call may go out sooner.
+        has_delayed_call = intervals.update(state, self.settings, self.run, workload, self._out)
         if has_new_state:
             self._rounds.close_and_call()
-        elif is_due or may_call_now:
+        elif is_due or has_delayed_call:
             self._rounds.call_due()
 
     def _needs_news(self, member: Member, has_stepped: bool) -> bool:
@@ -146,7 +153,8 @@ class Reports:
         That is needed if it hasn't acknowledged the last message, or if it has taken a step and
         needs the run's progress for its learning rate. It happens at most once per `beat_s`.
         """
-        is_unacknowledged = member.last_news_received(self.state.epoch) < member.last_news_number
+        last_received = member.last_news_received(self.state.epoch)  # since the syncer's start
+        is_unacknowledged = last_received < member.last_news_number
         is_beat_over = self.state.now_s >= member.last_news_s + self.settings.beat_s
         return (is_unacknowledged or has_stepped) and is_beat_over
 
@@ -159,6 +167,7 @@ class Reports:
         self._workload.hand_out_data(member, self._out)
         self._rounds.intake.check_announced(member)
         self._stopper.check_batches(member)
+        # A stall is a loop that still reports, but has added nothing to the model for too long.
         if state.joined_as_trusted(member.name) and not is_leaving:
             stalls.note_report(state, self.settings, self._workload, member, has_stepped)
             self._stopper.check_stall(member)
@@ -166,16 +175,21 @@ class Reports:
             self._departures.leave(member)
 
     def _why_malformed(self, report: msg.LearnerReport) -> str:
-        """Describe the first impossible value in a report; empty if the report is valid."""
+        """Describe the first impossible value in a report; empty if the report is valid.
+
+        The `BEYOND_` limits are far above any real value, and `NEVER` is infinity. Written as
+        `not 0 <= x < limit`, a check also rejects NaN.
+        """
         if not 0 <= report.tokens < BEYOND_COUNT or report.step < 0:
             return f"{report.tokens} tokens in {report.step} steps"
         if not (0 <= report.step_s < BEYOND_TIME_S and 0 <= report.fetch_s < BEYOND_TIME_S):
             return f"{report.step_s} s for a step, {report.fetch_s} s to fetch a version"
         if 0 < report.step_s < MIN_STEP_S:
             return f"{report.step_s} s for a step"
+        # `ahead` counts the ranges of samples (leases) that the learner wants in reserve.
         if not 0 <= report.step_age_s < NEVER or report.ahead < 0:
             return f"a step {report.step_age_s} s ago, {report.ahead} leases ahead"
-        if len(report.origins) not in (0, len(self.state.fragments)):
+        if len(report.origins) not in (0, len(self.state.fragments)):  # a step for each fragment
             return f"{len(report.origins)} origins"
         if not 0 <= report.steps_ahead <= MOST_STEPS_AHEAD:
             return f"{report.steps_ahead} steps ahead"
@@ -187,6 +201,7 @@ class Reports:
                 return f"there is no fragment {pseudo_gradient.fragment}"
             id = pseudo_gradient.id
             if (id.learner, id.incarnation) != (report.learner, report.incarnation):
+                # Each time that a learner joins, it begins a new life, or incarnation.
                 return f"{pseudo_gradient.id} is not a pseudo-gradient of this life"
         return ""
 
@@ -195,7 +210,7 @@ class Reports:
         report, roster = member.report, self.state.roster
         if report.busy:
             changed = roster.set_busy(member)
-        else:
+        else:  # it is also busy if its last step was too long ago
             changed = roster.note_step_age(
                 member, self.state.now_s, report.step_age_s, self.settings
             )

@@ -8,6 +8,8 @@
     division_check.py  warns if a batch that should be divided isn't
     final_model.py     fetches the final model for a loop that ends before the run
     own_files.py       gives each site its own output directory
+    hub_pushes.py      lets only the first site push to a model hub
+    output_remarks.py  collects what those two have to tell the user
     written_files.py   warns if two sites write the same file
     claims.py          records which site was the first to use a path
     command_advice.py  suggests placeholders, such as `{batch:8}`, for the user's command

@@ -42,7 +42,7 @@ from atoll.core.job import Assignment, Job, assign
 from atoll.core.outcomes import Refused
 from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders
 from atoll.core.plans import Plan, Remarks
-from atoll.learner.adapter import own_files
+from atoll.learner.adapter import output_remarks
 from atoll.learner.adapter.command_advice import placeholder_advice
 from atoll.learner.adapter.division_check import DivisionCheck
 from atoll.learner.adapter.final_model import install_final_model, tell_loop_has_ended
@@ -201,7 +201,7 @@ class Site:
         self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
         num_sites = self._terms.protocol.M
         advice = placeholder_advice(self.job, self.assignment, num_sites)
-        remarks = Remarks(self._guesses, own_files.remarks(), advice[:LONGEST_REMARK])
+        remarks = Remarks(self._guesses, output_remarks.as_text(), advice[:LONGEST_REMARK])
         return Plan(self.job, self.assignment, remarks)
 
     def share(self, loader: DataLoader[Any]) -> None:

@@ -89,7 +89,7 @@ class Dealer:
         self._undo = ExitStack()
         """Restores the loaders' `prefetch_factor`."""
         sampler_hook.install()
-        sampler_hook.dealers[:] = [self]  # this replaces the dealer of an earlier training
+        sampler_hook.set_dealer(self)
 
     def _run_progress(self) -> RunProgress:
         return self._learner.run_progress
@@ -154,7 +154,7 @@ class Dealer:
 
     def remove(self) -> None:
         """Give the loaders their original behaviour back."""
-        sampler_hook.dealers[:] = [dealer for dealer in sampler_hook.dealers if dealer is not self]
+        sampler_hook.remove_dealer(self)
         self._undo.close()
 
     # ------------------------------------------------------------ for the hook

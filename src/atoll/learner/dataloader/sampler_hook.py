@@ -9,14 +9,17 @@ Every iterator of a `DataLoader` gets the indices of its batches from the privat
 The subclasses of accelerate, torchdata and others all use that property. The loader and its sampler
 aren't modified, so `len(loader)` never changes. This is Atoll's only hook into data loading.
 
-In an unedited loop, the training loader is only known at the first step, so all loaders are watched
-until then. `atoll run` imports this file into every process, so it may only import torch.
+The dealer picks this site's share of the samples. In an *unedited* loop, one that doesn't call
+Atoll, the training loader is only known at the first step, so all loaders are watched until then.
+
+`atoll run` imports this file into every process, so its top-level imports must stay light.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import cache
 from itertools import count
 from typing import Any, Protocol
@@ -27,6 +30,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 HOOK = "_index_sampler"
 _END = object()
+"""What `next` returns when a sampler has no more batches."""
 
 
 class DealerProtocol(Protocol):
@@ -42,10 +46,17 @@ class DealerProtocol(Protocol):
         """This site's remaining batches of an epoch, of which `first` have been drawn."""
 
 
-dealers: list[DealerProtocol] = []
-"""The joined site's dealer; empty before joining."""
-_watchers: list[Callable[[], bool]] = []
-"""The function that was passed to `watch`, if any."""
+@dataclass
+class _HookState:
+    """What decides which loaders are watched. There is one per process, like the patch."""
+
+    dealer: DealerProtocol | None = None
+    """The joined site's dealer, whose loaders are always watched. None before joining."""
+    watches_all: Callable[[], bool] = lambda: False
+    """Whether to watch the other loaders too. `watch` sets this."""
+
+
+_state = _HookState()
 _live_samplers = WeakSet["WatchedSampler"]()
 """The watched samplers whose iterator still exists."""
 
@@ -59,7 +70,7 @@ class WatchedSampler:
         self.loader, self.original = loader, original
         self.batch_size = 1
         """The size of the largest batch so far."""
-        self.read_s = 0.0
+        self.last_read_at_s = 0.0
         """When the loop last took a batch with gradients enabled; 0 if it hasn't yet."""
         self.is_exhausted = False
 
@@ -70,25 +81,29 @@ class WatchedSampler:
         if self.loader.num_workers or is_stream(self.loader):
             from atoll.learner.seeding import forget_common_seed
 
-            forget_common_seed()  # workers and streams are about to copy the random state
+            # `atoll run` starts all sites with one seed, so that they prepare the same dataset.
+            # Workers and streams are about to copy the random state, which should differ by site.
+            forget_common_seed()
         self.is_exhausted = False
         _live_samplers.add(self)
         return self._draw()
 
     def _draw(self) -> Iterator[Any]:
+        """Yield the original sampler's batches, or the dealer's from the moment it takes over."""
         batches: Iterator[Any] | None = None
         is_dealt = False
         for number in count():
             # An unedited loop joins in the middle of an epoch, so ask again for every batch.
-            if not is_dealt and dealers and dealers[-1].trains_on(self):
-                batches, is_dealt = dealers[-1].batches(self, number), True
+            if not is_dealt and _state.dealer is not None and _state.dealer.trains_on(self):
+                batches = _state.dealer.batches(self, number)
+                is_dealt = True
             if batches is None:
                 batches = iter(self.original)
             batch = next(batches, _END)
             # Workers prefetch when the iterator is made, whether or not anybody reads it.
             is_read = number >= num_prefetched(self.loader) or batch is _END
             if is_read and torch.is_grad_enabled():
-                self.read_s = time.monotonic()
+                self.last_read_at_s = time.monotonic()
             if batch is _END:
                 self.is_exhausted = True
                 return
@@ -99,21 +114,32 @@ class WatchedSampler:
 
 def watch(is_wanted: Callable[[], bool]) -> None:
     """Watch the iterators of all loaders that are created while `is_wanted()` is true."""
-    _watchers[:] = [is_wanted]
+    _state.watches_all = is_wanted
     install()
+
+
+def set_dealer(dealer: DealerProtocol) -> None:
+    """Take the training batches from this dealer. It replaces the dealer of an earlier training."""
+    _state.dealer = dealer
+
+
+def remove_dealer(dealer: DealerProtocol) -> None:
+    """Undo `set_dealer`, unless another dealer has replaced this one since."""
+    if _state.dealer is dealer:
+        _state.dealer = None
 
 
 @cache
 def install() -> None:
-    """Patch `DataLoader`, once. If torch no longer has the property, `data_of` reports that."""
+    """Patch `DataLoader`, once. If torch no longer has the property, `loaders.py` reports that."""
     original = vars(DataLoader).get(HOOK)
     if not isinstance(original, property):
         return
 
     def index_sampler(loader: DataLoader[Any]) -> Any:
         sampler = original.__get__(loader)
-        is_dealt = bool(dealers) and dealers[-1].knows(loader)
-        if is_dealt or any(is_wanted() for is_wanted in _watchers):
+        is_dealt = _state.dealer is not None and _state.dealer.knows(loader)
+        if is_dealt or _state.watches_all():
             return WatchedSampler(loader, sampler)
         return sampler
 
@@ -128,8 +154,8 @@ def original_sampler(loader: DataLoader[Any]) -> Any:
 
 def samplers_read(since_s: float = 0.0) -> list[WatchedSampler]:
     """The samplers that have yielded a training batch since `since_s`, oldest first."""
-    read = (watched for watched in _live_samplers if watched.read_s > since_s)
-    return sorted(read, key=lambda watched: watched.read_s)
+    read = (watched for watched in _live_samplers if watched.last_read_at_s > since_s)
+    return sorted(read, key=lambda watched: watched.last_read_at_s)
 
 
 def num_prefetched(loader: DataLoader[Any]) -> int:

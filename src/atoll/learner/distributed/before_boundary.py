@@ -1,12 +1,16 @@
 """The "before" thread of `operations.py`: prepares cuts and installs for the training thread.
 
-In the first process (rank 0), the thread takes each operation that the driver has ordered, and
-sends it to the other processes, where the same thread receives it. Then, in every process:
+An *operation* is an order from the driver, the thread that talks to the syncer. It exists only in
+the first process (rank 0). There, this thread sends a *header* that describes it to the other
+processes, where the same thread receives it. Then every process makes its own *task* from it:
 
     cut       (copies a fragment for upload) reserve a buffer for the copy
     install   (writes a merged version) reserve a buffer, and decode the version into it
 
-The resulting task waits in `TaskQueues.ready` for a *boundary*, between two optimizer steps.
+The training thread runs the task at a *boundary*, between two optimizer steps, and the "after"
+thread finishes it. The queues between them are in `TaskQueues`:
+
+    `ordered` -> this thread -> `ready` -> training thread -> `carried_out` -> "after" thread
 
 A fragment of the model is transferred in files called *tiles*. A process's *portion* of a tile is
 the part in which it owns values (`division.py`), and its *shard* is its portions of the last
@@ -78,7 +82,7 @@ class TaskPreparer:
         while not self._queues.is_stopped:
             operation = self._queues.ordered.get()
             match operation:
-                case None:
+                case None:  # the signal to stop
                     break
                 case CutOperation():
                     header = CutHeader(
@@ -97,13 +101,14 @@ class TaskPreparer:
                 self._ranks.send(header, (), rank)
 
     def _distribute_install(self, operation: InstallOperation) -> None:
+        """Send each other process its portions of the downloaded tiles, and prepare our own."""
         header = InstallHeader(
             fragment=operation.fragment,
             rule=operation.rule,
             version=operation.update.version,
             digest=operation.update.digest,
             scale=operation.scale,
-            saves=self._saved.is_due(operation.fragment),
+            saves=self._saved.is_due(operation.fragment),  # whether to write the shard to disk
         )
         for rank, by_fragment in self._peer_portions.items():
             with self._queues.timed("hand out"):
@@ -137,18 +142,24 @@ class TaskPreparer:
 
     def _prepare_cut(self, header: CutHeader, operation: CutOperation | None) -> None:
         """Wait for a buffer, and queue the cut for a boundary, unless it only reads the shard."""
-        if header.reads_installed:
-            # This task skips the boundary, but mustn't overtake the tasks that wait for one: the
-            # "after" threads exchange results, so they need the same order in all processes.
-            while self._queues.pending_tasks and not self._queues.is_stopped:
-                time.sleep(SHORT_POLL_S)
-            self._queues.pending_operations.discard(operation)
-            self._queues.carried_out.put(CutTask(header, operation, buffer=None))
+        if header.reads_installed:  # it copies the last installed version, not the live model
+            self._skip_boundary(CutTask(header, operation, buffer=None))
             return
         buffer = self._model.pool.take(for_install=False)
         if buffer is None:  # we were stopped while waiting for a free buffer
             return
         self._make_ready(CutTask(header, operation, buffer))
+
+    def _skip_boundary(self, task: CutTask) -> None:
+        """Pass a task straight to the "after" thread.
+
+        It mustn't overtake the tasks that wait for a boundary (`pending_tasks`): the "after"
+        threads exchange results, so they need the same order in all processes.
+        """
+        while self._queues.pending_tasks and not self._queues.is_stopped:
+            time.sleep(SHORT_POLL_S)
+        self._queues.pending_operations.discard(task.operation)  # as a boundary would have done
+        self._queues.carried_out.put(task)
 
     def _prepare_install(
         self,
@@ -159,18 +170,22 @@ class TaskPreparer:
         """Decode the new version into a buffer. `files` has an item for each own portion."""
         fragment = header.fragment
         # An install is computed from the shard, which must have caught up with the previous one.
+        # The "after" thread releases this lock once it has stored a version in the shard.
         while not self._queues.is_stopped:
             if self._queues.install_locks[fragment].acquire(timeout=POLL_S):
                 break
         buffer = self._model.pool.take(for_install=True)
         if buffer is None:  # we were stopped while waiting for a free buffer
             return
-        accepted = [each.accepted for each in files if each.accepted is not None]
+        # A version is a full copy, or else the shard, plus the increments of the merges since.
         updates = [TileUpdate(each.full, each.increments) for each in files]
-        keeps = header.rule == "keep"
+        # The rule "keep" adds a difference to the model, to preserve its recent training. If the
+        # version contains our own upload, the model has that already, so it is subtracted.
+        adds_difference = header.rule == "keep"
+        own_upload = [each.accepted for each in files if each.accepted is not None]
         out = self._model.pool.staging(buffer, fragment)
         with self._queues.timed("decode"):
-            self._shard.prepare(fragment, updates, accepted, header.scale, keeps, out)
+            self._shard.prepare(fragment, updates, own_upload, header.scale, adds_difference, out)
         self._make_ready(InstallTask(header, operation, buffer, updates))
 
     def _make_ready(self, task: Task) -> None:
@@ -181,7 +196,9 @@ class TaskPreparer:
 
 
 def _files_of(operation: InstallOperation, portion: Portion) -> InstallFiles:
-    """The files of the tile that contains `portion`, as whole files."""
+    """The files of the tile that contains `portion`, as whole files: the downloaded ones, and this
+    learner's own upload if it was `accepted` into the version.
+    """
     number = portion.tile.number
     accepted = None if operation.accepted is None else operation.accepted.files.result()[number]
     update = operation.update.tiles[number]

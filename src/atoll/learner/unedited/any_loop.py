@@ -175,7 +175,7 @@ class AnyLoop:
         except LookupError as error:
             site.refuse(f"{error}. {USE_ATTACH}")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
-        own_files.note_options()
+        own_files.check_command_line()
         guessed_site = _GuessedSite(guessed.as_settings)
         assignment = guessed_site.assign(guessed.job)
         run_waits_for_loop = assignment.ends_itself  # otherwise the run ends the loop

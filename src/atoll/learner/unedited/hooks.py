@@ -27,7 +27,7 @@ from types import ModuleType
 from typing import Any
 
 from atoll.common.protocol import site
-from atoll.learner.adapter import own_files
+from atoll.learner.adapter import hub_pushes, own_files
 from atoll.learner.adapter.written_files import note_written_files
 from atoll.learner.patching import wrap
 from atoll.learner.unedited.guess.command import data_source
@@ -150,12 +150,12 @@ def separate_pushes(module: ModuleType) -> None:
     for owner in list(vars(module).values()):
         is_defined_here = isinstance(owner, type) and owner.__module__ == module.__name__
         if is_defined_here and "push_to_hub" in vars(owner):
-            own_files.keep_off_hub(owner)
+            hub_pushes.disable_method(owner)
 
 
 def watch_uploads(module: ModuleType) -> None:
     """Warn if a site pushes to the Hub in a way that `separate_pushes` doesn't cover."""
-    _call_before(module.HfApi, "create_commit", lambda _: own_files.warn_of_push())
+    _call_before(module.HfApi, "create_commit", lambda _: hub_pushes.warn_of_push())
 
 
 def join_transformers(module: ModuleType) -> None:
@@ -165,13 +165,13 @@ def join_transformers(module: ModuleType) -> None:
         from atoll.integrations.transformers import AtollCallback, continue_curves
 
         continue_curves(trainer, os.environ[site.CURVE])
-        own_files.note_if_moved(str(trainer.args.output_dir))
+        own_files.remark_if_moved(str(trainer.args.output_dir))
         _note_trainer()
         if _needs_integration(AtollCallback, trainer.callback_handler.callbacks):
             trainer.add_callback(AtollCallback())
 
     _call_before(module.Trainer, "train", add_callback)
-    own_files.keep_off_hub(module.Trainer)
+    hub_pushes.disable_method(module.Trainer)
 
 
 def join_lightning(module: ModuleType) -> None:
