@@ -75,7 +75,7 @@ class Versions:
         writer, change = TileWriter(cast(Blobs, self), name), values - self.published.values
         for tile in self.tiles:
             sent = packed(tile, values if tile.is_buffer else change)
-            writer.increment(tile, Measured(TileFile.of(tile.codec(codec), sent), ()))
+            writer.write_increment(tile, Measured(TileFile.of(tile.codec(codec), sent), ()))
         chain = extended(self.chain, writer.finish(0).stored(name, 1, self.chain.newest))
         published = copy_of(self.get, self.tiles, chain, self.published)
         for number, body in enumerate(files_of(self.tiles, "fp32", published.values)):

@@ -127,7 +127,7 @@ def _rented_places(teardown: Teardown) -> list[str]:
     run = teardown.run
     parts_by_place = run.found
     current_places = [place for place, parts in parts_by_place.items() if parts]
-    former_places = teardown.left_off  # the user has dropped them from the run
+    former_places = teardown.dropped_places
     places = dict.fromkeys([*current_places, *former_places])
     return [place for place in places if place != HERE and run.places[place].is_always_paid]
 
@@ -145,7 +145,7 @@ def _json_document(teardown: Teardown, rented: list[str]) -> dict[str, Any]:
         "outcome": outcome_in(teardown.status),
         "output": str(teardown.output or ""),
         "kept": teardown.kept,  # sentences about files that were neither downloaded nor deleted
-        "cut_off": teardown.cut_off,  # sites whose training command didn't finish
+        "cut_off": teardown.unfinished_sites,
         "why": "; ".join(teardown.problems),
         "left": failed_places,  # they couldn't be reached or cleaned up, so parts may still run
         "still_on": rented,
@@ -157,7 +157,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     run = teardown.run
     if teardown.status.get("phase") == "ended":
         print(f"run {run.name!r} {headline(teardown.status)}")
-    for line in summary_lines(teardown.status, best_checkpoint=teardown.best):
+    for line in summary_lines(teardown.status, best_checkpoint=teardown.best_checkpoint):
         print(line)
     if teardown.model:
         print(f"the model is in {teardown.model}, and verified. It is the run's last one")
@@ -170,7 +170,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
             )
     if teardown.output:
         print(f"the logs and other files are in {teardown.output}")
-    for name in teardown.cut_off:
+    for name in teardown.unfinished_sites:
         print(f"  the command at {name} didn't finish, so its last files may be incomplete")
     for sentence in teardown.kept:
         print(sentence)

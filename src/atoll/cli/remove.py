@@ -3,6 +3,12 @@
 There are two operations. *Retiring* a site only tells the syncer (the run's coordinator) to stop
 expecting it. *Revoking* also invalidates the site's invites (its credential files), so that the
 site can't join again with them.
+
+A site has joined with one of three kinds of invite, and revoking cleans up differently for each:
+
+    made by `atoll up`       the file is deleted, and a marker keeps `atoll up` from making another
+    made by `atoll invite`   the file, NAME.invite, is deleted
+    the general run.invite   the file stays, since other sites may use it, and the user is warned
 """
 
 from __future__ import annotations

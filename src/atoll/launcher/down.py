@@ -1,11 +1,15 @@
 """`atoll down`: ends a run gracefully, fetches its results, and removes what Atoll has created.
 
-`Teardown.end` takes four steps for the run's *parts* (the syncer and the sites):
+A run's *parts* are the syncer and the sites. `Teardown.end` takes these steps, in this order:
 
-    end       the syncer merges the last work, and the trainers save (`graceful_end.py`)
-    stop      every reachable part is stopped, even if another step fails, because it costs money
-    fetch     the model (`down_model.py`), the dashboard, logs and the sites' files (`outputs.py`)
-    delete    the run's files, but only if the fetched copies are verified on this machine
+    1. End the run: the syncer merges the last work, and the trainers save (`graceful_end.py`).
+    2. Save the logs that would vanish when their parts stop, and then stop the parts.
+    3. Fetch and verify the model (`down_model.py`) and the sites' files (`outputs.py`).
+    4. Clear the parts that the user had dropped from the run, if their machines answer again.
+    5. Delete the run's files. A site's file stays unless its copy was verified.
+
+Steps 2 and 3 are skipped with --discard, or after a problem in step 1. Step 5 is skipped after any
+problem. But whatever happens, every reachable part is stopped, because it costs money.
 
 Each step is safe to repeat. Most errors aren't raised, but collected in `Teardown.problems`, or in
 `FoundRun.failed_places` for a *place* (machine or cluster) that doesn't answer. `cli/down.py`
@@ -54,13 +58,24 @@ FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
 """The errors that are collected in `Teardown.problems` instead of being raised."""
 
 
+def _require_owner(run: FoundRun) -> None:
+    """Raise SettingsError unless the run's secret can be read from its folder. Someone who only has
+    a site's copy of the invite mustn't delete the run.
+    """
+    run.folder.own_secret()
+
+
 def _refuse_replaced_syncer(run_id: str) -> None:
     """Raise SettingsError if the run with this ID was rescued, and its final model fetched.
 
-    The old syncer's machine may come back after that (`rescue.py`), with an outdated model.
+    A *rescue* continues a run under a new ID, after its log was lost (`rescue.py`). The old
+    syncer's machine may come back after that, with an outdated model.
     """
     model = fetched_from([run_id])
-    if model and read_note(model).run_ids[-1] != run_id:
+    if model is None:
+        return
+    newest_run_id = read_note(model).run_ids[-1]  # the note in a fetched model lists all the IDs
+    if newest_run_id != run_id:
         raise SettingsError(
             f"the run went on without this syncer, and its model is in {model}. To clear the "
             "machine, add --discard. That keeps the files that your command has written there"
@@ -75,24 +90,28 @@ class Teardown:
     """The run's folder, its parts, and the engine of each place (`run.places`)."""
     say: Callable[[str], None] = print
     """Shows a progress message to the user."""
+
+    # What was fetched.
     model: Path | None = None
     """The folder with the fetched model, if there is one."""
+    training_in_model: str = ""
+    """How much of the sites' training has reached the fetched model, in words."""
     output: Path | None = None
     """The folder with the fetched logs and files, if there is one."""
+    best_checkpoint: str = ""
+    """Where the trainer's best checkpoint is, if it keeps one."""
+    status: Status = field(default_factory=Status)
+    """The run's last status, if the syncer's state could be read."""
+
+    # What the user may have to attend to.
     problems: list[str] = field(default_factory=list)
     """The errors while ending or fetching. If there are any, the run isn't deleted."""
     kept: list[str] = field(default_factory=list)
     """Sentences that say where files remain that were neither fetched nor deleted."""
-    cut_off: list[str] = field(default_factory=list)
+    unfinished_sites: list[str] = field(default_factory=list)
     """The sites whose commands have trained, but didn't finish. Their last files may be partial."""
-    left_off: list[str] = field(default_factory=list)
+    dropped_places: list[str] = field(default_factory=list)
     """The places that the run once used, and that the user has since dropped from it."""
-    status: Status = field(default_factory=Status)
-    """The run's last status, if the syncer's state could be read."""
-    training_in_model: str = ""
-    """How much of the sites' training has reached the fetched model, in words."""
-    best: str = ""
-    """Where the trainer's best checkpoint is, if it keeps one."""
 
     def __post_init__(self) -> None:
         self._stopped: set[PartAt] = set()
@@ -114,8 +133,7 @@ class Teardown:
         run = self.run
         invite = run.invite()
         if run.is_by_hand:
-            # This raises without the secret: a site's copy of the invite mustn't delete the run.
-            run.folder.own_secret()
+            _require_owner(run)
         # Without the run's folder, the invite was read from the syncer, which may be an old one.
         is_invite_from_syncer = not run.folder.invite.exists()
         if invite is not None and is_invite_from_syncer and not discards:
@@ -125,7 +143,7 @@ class Teardown:
             if invite is not None:
                 self._end_gracefully(invite, discards)
             if not discards and not self.problems:
-                self._fetch(output, options)
+                self._stop_and_fetch(output, options)
             self._clear_dropped_places(None if discards else output)
         except KeyboardInterrupt:
             self.say("stopping the sites, even if they are saving. Repeat this command to fetch")
@@ -135,7 +153,7 @@ class Teardown:
         if not self.problems:
             self._delete(invite)
             if not run.failed_places:
-                output.close()
+                output.close()  # so that a machine that comes back can't overwrite these files
 
     def stop(self) -> Poll:
         """End the run and stop its parts, but fetch and delete nothing. Returns the last poll."""
@@ -209,8 +227,8 @@ class Teardown:
 
     # ------------------------------------------------------------ fetch
 
-    def _fetch(self, output: OutputFolder, options: ExportOptions) -> None:
-        """Fetch the logs, the model and the files. A failure in one doesn't stop the others."""
+    def _stop_and_fetch(self, output: OutputFolder, options: ExportOptions) -> None:
+        """Steps 2 and 3 in the module docstring. If one download fails, the others still happen."""
         with self._collecting_problems():
             save_transient_logs(self.run, output)
             save_run_file(self.run, output)
@@ -223,7 +241,8 @@ class Teardown:
             self._fetch_files(output)
         if self._history.status:
             with self._collecting_problems():
-                output.save("page.html", saved(self._history, self._last_output, self.best))
+                dashboard_html = saved(self._history, self._last_output, self.best_checkpoint)
+                output.save("page.html", dashboard_html)
         self.output = output.root if output.root.exists() else None
 
     def _fetch_model(self, output: OutputFolder, options: ExportOptions) -> None:
@@ -243,12 +262,14 @@ class Teardown:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             self._history = found.past
             self.status = found.past.status
-        if run.folder.places_file.exists() and not self.problems:
-            # If a site can't be removed, the next `down` finds no syncer, and mustn't miss it.
+        was_started_by_up = run.folder.places_file.exists()
+        if was_started_by_up and not self.problems:
+            # If a site can't be removed, the user repeats `atoll down` when the syncer is already
+            # deleted. This file then shows that the model was fetched, and isn't lost.
             run.folder.fetched_flag.touch()
 
     def _fetch_files(self, output: OutputFolder) -> None:
-        """Download the logs and files of the stopped parts, and set `cut_off` and `best`."""
+        """Download the stopped parts' files, and set `unfinished_sites` and `best_checkpoint`."""
         states: dict[str, PartState] = {}
         for name, (place, _) in self.run.parts().items():
             part = PartAt(name, place)
@@ -256,7 +277,7 @@ class Teardown:
                 with naming_errors(name, place):
                     self._fetched_nodes[part] = nodes_of(self.run.places[place], name)
                     states[name] = self.run.state_now(name, place)
-        self.cut_off = [name for name, state in states.items() if state.is_cut_off]
+        self.unfinished_sites = [name for name, state in states.items() if state.is_cut_off]
         nodes = list(self._fetched_nodes.values())
         best = best_checkpoint(states)
         if best is None:
@@ -264,7 +285,7 @@ class Teardown:
         else:
             site, path = best
             output.fetch(nodes, best=output_path_of(site, path))
-            self.best = self._locate_checkpoint(site, path, output)
+            self.best_checkpoint = self._locate_checkpoint(site, path, output)
 
     def _locate_checkpoint(self, site: str, path: str, output: OutputFolder) -> str:
         """Where the user finds the checkpoint that `site` has saved as `path`: in the output folder
@@ -281,12 +302,13 @@ class Teardown:
     def _clear_dropped_places(self, output: OutputFolder | None) -> None:
         """Remove parts from places that the user has dropped from the run, if they answer again.
 
-        Their files are first fetched into `output`, unless that is None.
+        Their files are first fetched into `output`, unless that is None. These parts aren't in the
+        run any more, so this is done even if there were problems with the run itself.
         """
         survey = PlaceSurvey(self.run.places, self.run.folder)
         survey.poll_once([part.on for part in survey.unremoved()])  # `on` is a part's place
-        survey.found |= self.run.found  # add the answers from the run's current places
-        self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
+        survey.add_answers(self.run.found)  # from the run's current places
+        self.dropped_places = list(dict.fromkeys(part.on for part in survey.left_off))
         for part in survey.unremoved():
             if part.on not in survey.unreachable:
                 with self.run.recording_errors(part.on):

@@ -106,6 +106,10 @@ class PlaceSurvey:
         earlier = [part.on for part in self.left_off if not part.is_removed]
         self.poll_once([*self.named_in(file), *(place for _, place in self.recorded), *earlier])
 
+    def add_answers(self, found: dict[str, dict[str, PartState]]) -> None:
+        """Take over the answers of places that were polled elsewhere: their parts' states."""
+        self.found |= found
+
     def refresh_found(self) -> None:
         """Poll the places that have answered once more, after their parts have changed."""
         places = list(self.found)

@@ -22,11 +22,6 @@ from atoll.launcher.places import Places, naming_errors
 from atoll.launcher.relay import end_relay, saved_relay, set_relay, start_relay
 from atoll.launcher.request import LaunchRequest
 
-RELAYED = (
-    "can't reach the syncer, so it connects through this machine, which has to stay on. After a "
-    "reboot, {}"
-)
-
 
 class SiteRoutes:
     """Tests the sites' connections, and replaces the sites in `known.parts` that need the relay."""
@@ -40,7 +35,9 @@ class SiteRoutes:
         errors: CollectedErrors,
         upload: Callable[[list[Part]], None],
     ) -> None:
-        """`upload` sends changed parts to their machines, and adds any failure to `errors`."""
+        """`known` has the run's parts and its last status. `upload` sends changed parts to their
+        machines, and adds any failure to `errors`. Call `restore_relay` first, and then `connect`.
+        """
         self._request = request
         self._folder = request.folder
         self._places = places
@@ -98,6 +95,7 @@ class SiteRoutes:
         syncer = self._known.parts[SYNCER]
         if syncer.has_store or syncer.table.address:
             return False  # the user has chosen how sites connect: through a bucket, or an address
+        # The relay has to reach the syncer itself: on this machine, or through an SSH tunnel.
         can_forward = syncer.table.on == HERE or self._places[syncer.table.on].takes_tunnels
         return can_forward and all(error.exit_code == PROBE_FAILED for error in self._errors.errors)
 
@@ -120,4 +118,9 @@ class SiteRoutes:
         for name, part in parts.items():
             if part.table.on in places and not (part.is_syncer or part.is_relayed):
                 self._known.put_parts([with_relay(part, port)])
-                self._say(name, RELAYED.format(self._request.repeat))
+                how_to_repeat = self._request.repeat  # such as "repeat this command"
+                self._say(
+                    name,
+                    "can't reach the syncer, so it connects through this machine, which has to "
+                    f"stay on. After a reboot, {how_to_repeat}",
+                )

@@ -114,7 +114,9 @@ class Follower(AbstractContextManager["Follower"]):
         def read(connection: Connection, number: int) -> None:
             reader = transport.reader(connection, self.layout, fragment, number)
             in_bf16 = all(span.piece.name in bf16_names for span in tiles[number].spans)
-            latest = partial(reader.latest, chain, tiles[number], transport.is_served, in_bf16)
+            latest = partial(
+                reader.download_values, chain, tiles[number], transport.is_served, in_bf16
+            )
             take(tiles[number], _with_retries(latest, timeout_s))
 
         # This calls `read` for each tile, on several connections in parallel.

@@ -9,14 +9,15 @@ Guests (untrusted learners) must not be able to block a run by starting uploads.
 together get half of the memory, and their unfinished uploads are dropped when a trusted learner
 needs the memory.
 
-An upload is *unfinished* until it is *sealed*. The request handlers in `api/` move it along, by
-setting the fields of its `Reserved`:
+An upload arrives in pieces, the *tiles*. It is *unfinished* until it is *sealed*. Its stages are:
 
-    `Uploads.open`      its memory is reserved
-    `num_arriving`      above 0 while tiles arrive; `Uploads.end_tile` counts it down
-    `checking`          the learner has sent all tiles (its *commit*), and they are being checked
-    `sealed`            it is complete, and waits for a merge
-    `Uploads.drop`      at any stage: its memory is free again
+    reserved    `Uploads.open` has set its memory aside, and made its `Reserved`
+    arriving    a tile is between `Reserved.begin_tile` and `Uploads.end_tile`
+    checking    the learner says that it has sent all tiles (its *commit*), and they are checked
+    sealed      it is complete, and waits for a merge
+    dropped     `Uploads.drop` has freed its memory, which can happen at any stage
+
+`api/commits.py` runs the check, and sets `Reserved.checking` and `Reserved.sealed`.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from atoll.syncer.merger.orders import UploadId
 FATES_KEPT = 4096
 """How many dropped uploads are remembered with their *fate*, the reason why they were dropped."""
 MERGED = Reason("merged")
+"""The fate of an upload that was dropped because its merge is done."""
 
 UploadKey = tuple[PseudoGradientId, int]
 """A pseudo-gradient's ID, and the fragment's number."""
@@ -47,7 +49,7 @@ class Reserved:
     """The memory reservation and the progress of one upload."""
 
     key: UploadKey
-    upload: UploadId
+    id_in_mergers: UploadId
     """What the mergers call it: a serial number, the fragment, and for version 0 a file name."""
     num_bytes: int
     owner: str
@@ -67,9 +69,17 @@ class Reserved:
         return self.key[0]
 
     @property
+    def fragment(self) -> int:
+        return self.key[1]
+
+    @property
     def is_in_use(self) -> bool:
         """Whether the upload is arriving, being checked, or waiting for a merge."""
         return self.num_arriving != 0 or self.checking is not None or self.sealed
+
+    def begin_tile(self) -> None:
+        """Record that a tile is being received, until `Uploads.end_tile` is called for it."""
+        self.num_arriving += 1
 
 
 class Uploads:
@@ -90,29 +100,19 @@ class Uploads:
         """The upload with this key, if it is open."""
         return self._by_key.get(key)
 
-    def open(self, key: UploadKey, num_bytes: int, guest: str = "", into: str = "") -> Reserved:
+    def open(
+        self, key: UploadKey, num_bytes: int, guest_invite: str = "", store_name: str = ""
+    ) -> Reserved:
         """Reserve memory for a new upload. Raises Refusal if there is no room.
 
         This drops the learner's unfinished uploads of older pseudo-gradients of the same fragment.
-        For a guest, `guest` is the name on its invite. For version 0, `into` is its name in the
-        store.
+        `guest_invite` is the name on a guest's invite, and empty for a trusted learner.
+        `store_name` is the name under which version 0 is stored, and empty for a pseudo-gradient.
         """
         id, fragment = key
-        unfinished = [
-            other.id
-            for other in self._by_key.values()
-            if not other.sealed
-            and (other.id.learner, other.upload.fragment) == (id.learner, fragment)
-        ]
-        # An honest learner sends at most two at once. Without this check, pseudo-gradients sent in
-        # descending order would pile up.
-        newer = [other for other in unfinished if _sequence_key(other) > _sequence_key(id)]
-        if len(newer) >= 2:
-            raise Refusal(409, "replaced", "a newer pseudo-gradient has replaced it")
-        for other in unfinished:
-            if _sequence_key(other) < _sequence_key(id):
-                self.drop((other, fragment), Reason("replaced", f"its site is now sending {id}"))
-        owner, is_guest = guest or id.learner, bool(guest)
+        self._replace_older(id, fragment)
+        owner = guest_invite or id.learner
+        is_guest = bool(guest_invite)
         self._check_share(owner, is_guest, num_bytes)
         if not is_guest:
             self._evict_guests(num_bytes)
@@ -120,13 +120,35 @@ class Uploads:
             text = f"{self.used_bytes} of {self.limit_bytes} bytes for uploads are in use"
             raise Refusal(503, "memory", f"{text}: try again", retry_s=1)
         self.used_bytes += num_bytes
-        upload = UploadId(next(self._numbers), fragment, into)
-        reserved = Reserved(key, upload, num_bytes, owner, is_guest)
-        self._by_key[key] = self._by_number[reserved.upload.number] = reserved
+        id_in_mergers = UploadId(next(self._numbers), fragment, store_name)
+        reserved = Reserved(key, id_in_mergers, num_bytes, owner, is_guest)
+        self._by_key[key] = self._by_number[id_in_mergers.number] = reserved
         return reserved
 
+    def _replace_older(self, id: PseudoGradientId, fragment: int) -> None:
+        """Drop the learner's unfinished uploads of this fragment that are older than `id`.
+
+        Raises Refusal instead if two are newer, since an honest learner sends at most two at once.
+        Otherwise pseudo-gradients sent in descending order would pile up.
+        """
+        unfinished = [
+            other.id
+            for other in self._by_key.values()
+            if not other.sealed and other.id.learner == id.learner and other.fragment == fragment
+        ]
+        newer = [other for other in unfinished if _sequence_key(other) > _sequence_key(id)]
+        if len(newer) >= 2:
+            raise Refusal(409, "replaced", "a newer pseudo-gradient has replaced it")
+        for other in unfinished:
+            if _sequence_key(other) < _sequence_key(id):
+                self.drop((other, fragment), Reason("replaced", f"its site is now sending {id}"))
+
     def _check_share(self, owner: str, is_guest: bool, num_bytes: int) -> None:
-        """Raise Refusal if an upload is too much for its owner, or for all guests together."""
+        """Raise Refusal if an upload is too much for its owner, or for all guests together.
+
+        One owner's unfinished uploads may take half of the memory, or for a guest half of the
+        guests' half.
+        """
         uploads, limit_bytes = self._by_key.values(), self.limit_bytes
         if is_guest:
             limit_bytes //= 2
@@ -162,7 +184,7 @@ class Uploads:
         """
         reserved = self._by_key.pop(key, None)
         if reserved is not None:
-            del self._by_number[reserved.upload.number]
+            del self._by_number[reserved.id_in_mergers.number]
             self.used_bytes -= reserved.num_bytes
             self._on_drop(reserved)
         if fate is not None:
@@ -179,7 +201,7 @@ class Uploads:
     def drop_initial(self, fragment: int) -> None:
         """Drop the other uploads of a fragment's version 0, once one has been saved."""
         for key, reserved in list(self._by_key.items()):
-            is_obsolete = reserved.upload.is_initial and reserved.upload.fragment == fragment
+            is_obsolete = reserved.id_in_mergers.is_initial and reserved.fragment == fragment
             if is_obsolete and not reserved.checking:  # a check drops its upload itself
                 self.drop(key)
 

@@ -14,7 +14,7 @@ from atoll.core.learner.ledger import FragmentLedger
 
 def take(ledger: FragmentLedger, number: int, step: int) -> PseudoGradient:
     """Take a pseudo-gradient at this step. Every step has ten tokens."""
-    return ledger.cut(PseudoGradientId("a", 1, number), 0, 0, 1, step, 10 * step)
+    return ledger.add(PseudoGradientId("a", 1, number), 0, 0, 1, step, 10 * step)
 
 
 def test_pseudo_gradient_has_all_work_since_the_origin() -> None:
@@ -41,7 +41,7 @@ def test_only_work_after_a_merged_pseudo_gradient_is_open() -> None:
 def test_work_of_a_dropped_pseudo_gradient_is_in_the_next_one() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
-    assert ledger.drop(1, "late") is not None
+    assert ledger.withdraw(1, "late") is not None
     assert (ledger.dropped, ledger.open_tokens(70)) == ({}, 70)
     assert take(ledger, 2, 7).tokens == 70
 
@@ -49,7 +49,7 @@ def test_work_of_a_dropped_pseudo_gradient_is_in_the_next_one() -> None:
 def test_pseudo_gradient_in_flight_can_still_be_merged_after_the_rest_was_given_up() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
-    ledger.give_up(7, 70, "unmerged")
+    ledger.overwrite(7, 70, "unmerged")
     assert (ledger.in_flight, ledger.dropped) == (40, {"unmerged": 30})
     ledger.merge(1)
     assert (ledger.merged, ledger.open_tokens(90)) == (40, 20)
@@ -59,8 +59,8 @@ def test_pseudo_gradient_in_flight_can_still_be_merged_after_the_rest_was_given_
 def test_pseudo_gradient_in_flight_is_lost_if_dropped_after_the_rest_was_given_up() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
-    ledger.give_up(7, 70, "unmerged")
-    ledger.drop(1, "stale")
+    ledger.overwrite(7, 70, "unmerged")
+    ledger.withdraw(1, "stale")
     assert ledger.dropped == {"unmerged": 30, "stale": 40}
 
 
@@ -85,10 +85,10 @@ def test_newer_pseudo_gradient_is_void_if_the_older_one_was_merged() -> None:
 def test_only_outstanding_pseudo_gradients_can_be_merged() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
-    ledger.drop(1, "late")
+    ledger.withdraw(1, "late")
     with pytest.raises(AssertionError, match="outstanding"):
         ledger.merge(1)
-    assert ledger.drop(1, "late") is None, "the second report changes nothing"
+    assert ledger.withdraw(1, "late") is None, "the second report changes nothing"
 
 
 # ---------------------------------------------------------------- compared with a simple list
@@ -159,17 +159,17 @@ def test_ledger_agrees_with_a_list_of_all_tokens(
             tokens.fate.append("")
         elif action == "cut" and step > ledger.origin:
             number += 1
-            ledger.cut(PseudoGradientId("a", 1, number), 0, 0, 1, step, step)
+            ledger.add(PseudoGradientId("a", 1, number), 0, 0, 1, step, step)
             tokens.pseudo_gradients[number] = (tokens.origin, step)
         elif action == "merge" and chosen:
             ledger.merge(chosen)
             tokens.merge(chosen)
         elif action == "drop" and chosen:
-            ledger.drop(chosen, "late")
+            ledger.withdraw(chosen, "late")
             del tokens.pseudo_gradients[chosen]
             tokens.lost("late")
         elif action == "give_up":
-            ledger.give_up(step, step, "unmerged")
+            ledger.overwrite(step, step, "unmerged")
             tokens.give_up()
         compare(ledger, tokens)
 

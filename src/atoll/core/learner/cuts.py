@@ -152,7 +152,7 @@ class LearnerCuts:
                 holding.call = 0
             return
         holding.last_cut_origin = ledger.origin
-        ledger.cut(
+        ledger.add(
             id,
             holding.number,
             base=self._base_of_next_cut(holding),

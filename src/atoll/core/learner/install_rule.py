@@ -93,6 +93,6 @@ def _is_too_old(holding: Holding, state: LearnerState, settings: ProtocolSetting
         return False
     # `origin` is the token at which the unmerged work begins. If a pseudo-gradient began there too,
     # but none of the work is in flight any more, then the syncer has refused that pseudo-gradient.
-    was_refused = holding.last_cut_origin == ledger.origin and not ledger.is_covered
+    was_refused = holding.last_cut_origin == ledger.origin and not ledger.is_current_work_in_flight
     would_be_stale = holding.fetched - holding.base > settings.max_staleness
     return was_refused or would_be_stale

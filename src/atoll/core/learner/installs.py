@@ -93,4 +93,4 @@ class LearnerInstalls:
             # The merge also settles any later pseudo-gradient, whose work is then open again.
             last_cut.request(holding, self.state)
         if order.rule == "set":  # the install has overwritten the learner's unmerged work
-            holding.ledger.give_up(self.state.steps, self.state.tokens, order.reason.code)
+            holding.ledger.overwrite(self.state.steps, self.state.tokens, order.reason.code)

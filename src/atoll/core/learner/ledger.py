@@ -48,7 +48,7 @@ class FragmentLedger:
     outstanding: list[PseudoGradient] = field(default_factory=list)
     """The pseudo-gradients in flight, oldest first."""
 
-    def cut(
+    def add(
         self,
         id: PseudoGradientId,
         fragment: int,
@@ -59,8 +59,11 @@ class FragmentLedger:
         sync_interval: int = 0,
         coding: Coding = USUAL,
     ) -> PseudoGradient:
-        """Record a pseudo-gradient with all work since the origin. `step` and `trained` are the
-        learner's current counts of steps and tokens. The other arguments are only passed on.
+        """Make a pseudo-gradient of all work since the origin, and record it as in flight.
+
+        `step` and `trained` are the learner's current counts of steps and tokens. The other
+        arguments only become fields of the result: `base` is the version from which it is the
+        difference, `call` the round that asked for it, and `coding` how it is compressed.
         """
         assert trained >= self.origin, "a pseudo-gradient cannot end before its work begins"
         num_steps = step - self.origin_step
@@ -100,32 +103,34 @@ class FragmentLedger:
         self.merged += merged.tokens
         # Overwritten work can't be sent again, so whatever this merge didn't take of it is lost.
         if self.is_in_parameters(merged):
-            self._drop("replaced", overwritten_tokens)
+            self._count_dropped("replaced", overwritten_tokens)
             self.origin = merged.end_token
             self.origin_step = merged.at_step
         else:
-            self._drop("replaced", overwritten_tokens - merged.tokens)
+            self._count_dropped("replaced", overwritten_tokens - merged.tokens)
         return settled
 
-    def drop(self, number: int, code: str) -> PseudoGradient | None:
-        """A pseudo-gradient will never be merged. Any of its work still in the parameters is open
-        again.
+    def withdraw(self, number: int, code: str) -> PseudoGradient | None:
+        """Record that a pseudo-gradient will never be merged. Returns it, if it was in flight.
+
+        Tokens that were only in this pseudo-gradient are open again if their work is still in the
+        parameters. Otherwise they are dropped, with `code` as the reason.
         """
         pseudo_gradient = self.find(number)
         if pseudo_gradient is None:
             return None
         before = self._overwritten_tokens()
         self.outstanding.remove(pseudo_gradient)
-        self._drop(code, before - self._overwritten_tokens())
+        self._count_dropped(code, before - self._overwritten_tokens())
         return pseudo_gradient
 
-    def give_up(self, step: int, trained: int, code: str) -> None:
+    def overwrite(self, step: int, trained: int, code: str) -> None:
         """Record that an install has overwritten the learner's work. Open tokens are dropped, and
-        pseudo-gradients in flight become overwritten.
+        pseudo-gradients in flight become overwritten. `code` is the reason for dropping.
         """
-        covered = self._covered_end()
-        assert trained >= covered
-        self._drop(code, trained - covered)
+        open_tokens = self.open_tokens(trained)
+        assert open_tokens >= 0
+        self._count_dropped(code, open_tokens)
         self.origin, self.origin_step = trained, step
 
     @property
@@ -136,7 +141,7 @@ class FragmentLedger:
     @property
     def in_flight(self) -> int:
         """Tokens in pseudo-gradients that the syncer may still merge, each counted once."""
-        return self._overwritten_tokens() + self._covered_end() - self.origin
+        return self._overwritten_tokens() + self._first_open_token() - self.origin
 
     @property
     def outstanding_in_parameters(self) -> list[PseudoGradient]:
@@ -144,9 +149,9 @@ class FragmentLedger:
         return [each for each in self.outstanding if self.is_in_parameters(each)]
 
     @property
-    def is_covered(self) -> bool:
+    def is_current_work_in_flight(self) -> bool:
         """Whether some of the work in the parameters is in flight."""
-        return self._covered_end() > self.origin
+        return self._first_open_token() > self.origin
 
     @property
     def sent_step(self) -> int:
@@ -155,7 +160,7 @@ class FragmentLedger:
 
     def open_tokens(self, trained: int) -> int:
         """Tokens that aren't in any pseudo-gradient yet."""
-        return trained - self._covered_end()
+        return trained - self._first_open_token()
 
     def balance(self, trained: int) -> int:
         """Zero if every token is accounted for exactly once."""
@@ -163,20 +168,22 @@ class FragmentLedger:
             self.merged + self.dropped_tokens + self.in_flight + self.open_tokens(trained) - trained
         )
 
-    def _covered_end(self) -> int:
-        """The token count up to which the work in the parameters is in some pseudo-gradient."""
+    def _first_open_token(self) -> int:
+        """Where the open tokens begin. Those from `origin` up to here are in flight."""
         return max([self.origin, *(each.end_token for each in self.outstanding_in_parameters)])
 
     def _overwritten_tokens(self) -> int:
         """Tokens of all overwritten pseudo-gradients together, each counted once."""
-        tokens, end = 0, 0
+        tokens = 0
+        counted_to = 0  # their ranges can overlap, so count only what lies beyond this token
         for pseudo_gradient in self.outstanding:
             if not self.is_in_parameters(pseudo_gradient):
-                tokens += max(0, pseudo_gradient.end_token - max(end, pseudo_gradient.first_token))
-                end = max(end, pseudo_gradient.end_token)
+                start = max(counted_to, pseudo_gradient.first_token)
+                tokens += max(0, pseudo_gradient.end_token - start)
+                counted_to = max(counted_to, pseudo_gradient.end_token)
         return tokens
 
-    def _drop(self, code: str, tokens: int) -> None:
+    def _count_dropped(self, code: str, tokens: int) -> None:
         assert tokens >= 0, "a negative number of tokens"
         if tokens:
             self.dropped[code] = self.dropped.get(code, 0) + tokens

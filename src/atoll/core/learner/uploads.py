@@ -107,7 +107,7 @@ class LearnerUploads:
         holding = self.state.holdings[fragment]
         if holding.install is not None and holding.install.merged_number == number:
             return  # the pseudo-gradient was merged, and that version is about to be installed
-        pseudo_gradient = holding.ledger.drop(number, reason.code)
+        pseudo_gradient = holding.ledger.withdraw(number, reason.code)
         if pseudo_gradient is None:
             return
         self.forget(pseudo_gradient, reason)

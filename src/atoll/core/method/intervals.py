@@ -18,7 +18,7 @@ pseudo-gradients, see `timing.py`), so a change takes effect at once. There are 
    minutes to download each of them.
 3. **The sync interval falls**, say from 204 to 24 because a link has recovered. Pseudo-gradients of
    204 steps are then still on their way, and should keep their weight. So weights use the longest
-   sync interval of a fragment's last few rounds (`Fragment.needed_steps`).
+   sync interval of a fragment's last few rounds (`Fragment.recent_link_intervals`).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ UPDATE_EVERY_S = 0.25
 """How often to recompute the sync interval. Doing it for every report would be too slow with
 hundreds of learners.
 """
-AWAITED_BYTES_S = 100e6 / 8
+ASSUMED_BYTES_S = 100e6 / 8
 """The link speed that is assumed for a site that hasn't joined yet, in bytes per second."""
 LOGGED_CHANGE = 1.5
 """The log mentions the sync interval again when it has changed by this factor."""
@@ -64,13 +64,11 @@ def update(
     is_recent = state.now_s < state.interval_computed_s + UPDATE_EVERY_S
     if state.phase not in (INITIAL, TRAINING) or is_recent:
         return False
-    step_s = quorum_step_s(state, settings)
+    step_s = quorum_step_s(state, settings)  # of the slowest of the `quorum` fastest sites
     if not step_s:
         return False  # no site has reported a step time yet
     state.interval_computed_s = state.now_s
-    # A site with several processes occupies a buffer for two steps whenever it copies or installs a
-    # fragment. Its buffers barely suffice for one call per step, so space calls a bit further.
-    state.buffer_gap_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
+    state.buffer_gap_s = _least_call_gap_s(state, step_s)
 
     before = state.interval
     members = [member for member in state.roster.everybody() if _does_link_count(member, state)]
@@ -78,7 +76,7 @@ def update(
     state.interval = interval_for(links_of(members, state, settings, run), timing, before)
     _log_changes(state, settings, before, out)
     for fragment in state.fragments:  # case 3 in the module docstring
-        recent_steps = fragment.recent_link_intervals
+        recent_steps = fragment.recent_link_intervals  # one for each call, the newest last
         recent_steps[-1] = max(recent_steps[-1], state.interval.steps)
     state.sites_being_measured = _sites_to_pause_for(members, timing, state, settings)
     return _is_call_delayed(state)
@@ -94,14 +92,16 @@ def _timing_of(
 ) -> Timing:
     """The inputs for `interval_for`, apart from the links. `step_s` is the run's step time."""
     # Case 1 in the module docstring: the download time of a site that hasn't joined yet.
-    awaited_s = run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0
+    assumed_download_s = 0.0
+    if _expects_unmeasured_link(state, settings):
+        assumed_download_s = run.down_bytes / ASSUMED_BYTES_S
     return Timing(
         step_s=step_s,
         shortest_steps=settings.H,
         run_steps=_run_steps(members, workload, step_s),
         merging_s=settings.P * median(state.recent_merge_compute_s),
         num_needed=len(members) if workload.needs_every_site() else settings.quorum,
-        awaited_s=awaited_s,
+        awaited_s=assumed_download_s,
         coding_sizes=run.coding_sizes,
         num_fragments=settings.P,
         is_new_model=state.is_new_model,
@@ -113,9 +113,12 @@ def _sites_to_pause_for(
 ) -> list[str]:
     """The sites whose links must be measured before the next call (case 2 in the module docstring).
 
-    The pause lasts no longer than the whole run would take, from when the newest site joined.
+    The pause has two limits, both counted from when the newest site joined (`new_site_s`). For a
+    short run, it is the time that the whole run would take. The other is the fixed `AWAITED_S`,
+    which `timing.py` applies.
     """
-    may_pause = state.now_s < state.new_site_s + timing.run_steps * timing.step_s
+    run_duration_s = timing.run_steps * timing.step_s
+    may_pause = state.now_s < state.new_site_s + run_duration_s
     if not may_pause:
         return []
     return [member.name for member in members if is_being_measured(member, state, settings)]
@@ -137,31 +140,40 @@ def are_calls_paused(state: MethodState) -> bool:
     return is_waiting and bool(state.sites_being_measured) and _has_site_joined_recently(state)
 
 
-def _has_several_processes(state: MethodState) -> bool:
-    """Whether any live, trusted learner trains in more than one process."""
-    return any(member.report.steps_ahead > 1 for member in state.trusted_live())
+def _least_call_gap_s(state: MethodState, step_s: float) -> float:
+    """The least time between two calls, whatever the links' speeds.
+
+    A site with several processes occupies a staging buffer for two steps whenever it copies or
+    installs a fragment. Its buffers barely suffice for one call per step, so calls are spaced a bit
+    more than a step apart. Other sites need no gap.
+    """
+    # Only a site with several processes needs more than one step to stop (`steps_ahead`).
+    has_several_processes = any(member.report.steps_ahead > 1 for member in state.trusted_live())
+    return HEADROOM * step_s if has_several_processes else 0.0
 
 
-def _awaits_a_site(state: MethodState, settings: ProtocolSettings) -> bool:
+def _expects_unmeasured_link(state: MethodState, settings: ProtocolSettings) -> bool:
     """Whether one of the M expected sites may still join, or has a link that isn't measured yet."""
     if not _has_site_joined_recently(state):
         return False
     reports = [member.report for member in state.trusted_live()]
-    is_unknown = any(not (report.up_bytes_s or report.down_bytes_s) for report in reports)
-    return is_unknown or len(state.processes) < settings.M
+    has_unmeasured_link = any(not (report.up_bytes_s or report.down_bytes_s) for report in reports)
+    num_ever_joined = len(state.processes)  # it has each site's most recent process
+    return has_unmeasured_link or num_ever_joined < settings.M
 
 
 def _does_link_count(member: Member, state: MethodState) -> bool:
     """Whether the sync interval should allow for this learner's link.
 
-    It doesn't for guests, for sites whose uploads are stuck, or for sites that have been away for a
-    whole sync interval. It does during a brief outage: with short rounds meanwhile, the site would
-    come back to more versions than its link can catch up with.
+    It doesn't for guests (untrusted sites), for sites whose uploads are stuck, or for sites that
+    have been away for a whole sync interval. It does during a brief outage: with short rounds
+    meanwhile, the site would come back to more versions than its link can catch up with.
     """
     is_gone = (
         member.state == AWAY and state.now_s >= member.gone_since_s + state.interval.duration_s
     )
-    return member.name not in state.guests and not is_gone and UNSENT not in member.report.troubles
+    is_stuck = UNSENT in member.report.troubles
+    return not (member.name in state.guests or is_gone or is_stuck)
 
 
 def _run_steps(members: list[Member], workload: Workload, step_s: float) -> float:
@@ -177,10 +189,13 @@ def _run_steps(members: list[Member], workload: Workload, step_s: float) -> floa
 def _log_changes(
     state: MethodState, settings: ProtocolSettings, before: SyncInterval, out: Journal
 ) -> None:
-    """Log a large change of the sync interval, a change of coding, and newly too slow links."""
+    """Log a large change of the sync interval, a change of its `coding` (the compression that the
+    links need), and links that have become too slow.
+    """
     interval = state.interval
     steps = max(settings.H, interval.steps)
     logged_steps = max(settings.H, state.logged_interval_steps)
+    # An interval won't last if it is due to a link's backlog, or to an assumed link (case 1).
     is_catching_up = interval.link is not None and interval.link.is_catching_up
     is_temporary = interval.is_awaiting or is_catching_up
     has_changed_much = max(steps, logged_steps) >= LOGGED_CHANGE * min(steps, logged_steps)

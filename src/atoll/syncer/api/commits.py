@@ -158,7 +158,9 @@ class CommitHandler:
             folder, tiles = folder_of(pass_), range(len(digests))
             files = tuple(upload_name(folder, target.learner, target.path, tile) for tile in tiles)
         try:
-            checking = context.workers.checks.submit(mergers.check, reserved.upload, digests, files)
+            checking = context.workers.checks.submit(
+                mergers.check, reserved.id_in_mergers, digests, files
+            )
             checked = await asyncio.wrap_future(checking)
             if uploads.find(reserved.key) is not reserved:  # it was dropped during the check
                 fate = uploads.fate(reserved.key) or Reason("stale")
@@ -218,7 +220,7 @@ class CommitHandler:
         """Log a complete upload of version 0. If another upload was logged first, or this one is
         invalid, it doesn't end up `sealed`, and dropping it deletes its files.
         """
-        upload = reserved.upload
+        upload = reserved.id_in_mergers
         try:
             if not checked.is_finite:
                 text = "the initial weights have infinite or NaN values: check the model"

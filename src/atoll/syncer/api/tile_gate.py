@@ -139,8 +139,8 @@ class TileGate:
         if reserved is None or reserved.sealed:
             # A repeated tile of a complete upload: the merger discards it, and reports success.
             return Receive(None, tile.number, int(length))
-        reserved.num_arriving += 1
-        return Receive(reserved.upload, tile.number, int(length))
+        reserved.begin_tile()
+        return Receive(reserved.id_in_mergers, tile.number, int(length))
 
     def _send(self, name: str, fragment_text: str, kind: str, number: str) -> SendFile | SendFolded:
         """Check a download. The file has to belong to the fragment's *chain*: a full copy, and the

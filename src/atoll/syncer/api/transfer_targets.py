@@ -164,10 +164,10 @@ class TransferTargets:
             return reserved
         if target.is_initial:  # it needs no memory, because its tiles go straight to the store
             full_copy_name = self._context.log.new_name(target.fragment, version=0, form=ALL)
-            return uploads.open(key, num_bytes=0, into=full_copy_name)
+            return uploads.open(key, num_bytes=0, store_name=full_copy_name)
         num_bytes = bytes_of(self.tiles_of(target.fragment), self._context.settings.uplink)
         try:
-            return uploads.open(key, num_bytes, guest=pass_.name if pass_.is_guest else "")
+            return uploads.open(key, num_bytes, guest_invite=pass_.name if pass_.is_guest else "")
         except Refusal as refused:
             # Ask the core to free memory, but not for a guest (an untrusted learner).
             if refused.code == "memory" and not pass_.is_guest:

@@ -147,7 +147,7 @@ class Merger:
             (tile,) = tiles
             terms = [(arrived[tile.number].file, term.buffers) for term, arrived in upload_tiles]
             new = merged_buffers(self._reader(fragment).values(chain, tile), terms)
-            writer.increment(tile, Measured(new, squares=()))  # buffers have no norms
+            writer.write_increment(tile, Measured(new, squares=()))  # buffers have no norms
             return
         pseudo_gradients = [
             TiledPseudoGradient(
@@ -162,7 +162,9 @@ class Merger:
             momentum, is_valid = self._momentum.take(fragment, tile, chain.newest.name)
             if not is_valid:
                 momentum[:] = self._rebuild_momentum(order, tile)
-            writer.increment(tile, merged.step_(index, momentum, outer, settings.downlink_codec))
+            writer.write_increment(
+                tile, merged.step_(index, momentum, outer, settings.downlink_codec)
+            )
             self._momentum.keep(fragment, tile, order.name)
 
     def _multiply(

@@ -163,7 +163,7 @@ class Download:
         if increments is None:  # the reader has no usable version of this tile
             if self._summed_bytes() < self._stored_bytes():
                 # A merger sends us the sum. From a store we add it up now, which saves memory.
-                values = reader.latest(chain, tile, self._is_served)
+                values = reader.download_values(chain, tile, self._is_served)
                 return TileUpdate(full=TileFile.of("fp32", values))
             update = TileUpdate(full=reader.file(chain.full, tile))
             increments = chain.needed[1:]

@@ -8,6 +8,9 @@ such as a norm's running mean, are an exception: each of their increments holds 
     TileReader   reads and verifies a tile's files
     TileWriter   writes a new version's files
 
+A *merger* is a worker of the syncer that merges and writes some of the tiles. `FASTEST` is the
+fastest implementation of the tensor arithmetic on this machine.
+
 `download.py` chooses which files a reader needs if it has an older version.
 
 Learners, followers, exports and the syncer's merger processes all read in this way, from a folder,
@@ -122,8 +125,10 @@ class TileReader:
         needed = increments[-1:] if tile.is_buffer else increments
         return (self.file(increment, tile) for increment in needed)
 
-    def latest(self, chain: Chain, tile: Tile, is_served: bool, in_bf16: bool = False) -> Tensor:
-        """A tile's values in the newest version, with the smallest download.
+    def download_values(
+        self, chain: Chain, tile: Tile, is_served: bool, in_bf16: bool = False
+    ) -> Tensor:
+        """Like `values`, but with the smallest download.
 
         If the files come from a merger (`is_served`), the merger adds up the increments for us.
         With `in_bf16` it also rounds the values, which halves the download.
@@ -131,6 +136,7 @@ class TileReader:
         needs_computing = in_bf16 or len(chain.needed) > 1
         if not (is_served and needs_computing):
             return self.values(chain, tile)
+        # No such file is stored: the merger computes it when it is asked for this name.
         name = folded_name(chain.needed[-1].name, tile.number, in_bf16)
         try:
             return TileFile.read(self.get(name, tile.file_bytes("fp32")) or b"", tile).values()
@@ -167,10 +173,10 @@ class TileWriter:
         self.saved: dict[int, Saved] = {}
         """The tiles that were written so far, by tile number."""
         self.increments: dict[str, TileFile] = {}
-        """The increments that were written, by name."""
+        """The increments that were written, by name, so that the merger can keep them in memory."""
 
-    def increment(self, tile: Tile, increment: Measured) -> None:
-        """Write a tile's increment."""
+    def write_increment(self, tile: Tile, increment: Measured) -> None:
+        """Write a tile's increment. A `Measured` is a file with the squared norms of its values."""
         name = tile_name(self._name, tile.number)
         self._create(name, increment.file.body)
         self.increments[name] = increment.file
@@ -182,12 +188,8 @@ class TileWriter:
             return
         self._create(tile_name(self._name, tile.number), file.body)
         values = file.values()
-        varied = []  # the names of the tensors whose values look trained (`Stored.varied`)
-        for span in tile.spans:  # the part of one tensor that lies in this tile
-            lowest, highest = values[span.in_tile].aminmax()
-            if is_varied(float(lowest), float(highest)):
-                varied.append(span.piece.name)
-        self._record(tile, measure_tile(FASTEST, tile, file), checksum(tile, values), tuple(varied))
+        varied = _varied_tensors(tile, values)
+        self._record(tile, measure_tile(FASTEST, tile, file), checksum(tile, values), varied)
 
     def _create(self, name: str, body: memoryview) -> None:
         # The name can be taken: if part of the log was lost, the next syncer reuses its file names.
@@ -197,13 +199,16 @@ class TileWriter:
     def _record(
         self, tile: Tile, measured: Measured, values_checksum: int = 0, varied: tuple[str, ...] = ()
     ) -> None:
-        """Record a written tile in `saved`, and add it to the spare."""
+        """Record a written tile in `saved`, and add it to the spare.
+
+        Only a full copy has `values_checksum` and `varied` (see `_varied_tensors`).
+        """
         digest = tile_digest(measured.file.body)
-        squares = 0.0 if tile.is_buffer else fsum(measured.squares)
+        sum_of_squares = 0.0 if tile.is_buffer else fsum(measured.squares)
         saved = Saved(
             tiles={tile.number: digest},
             num_bytes=len(measured.file.raw),
-            squares=(squares,),
+            squares=(sum_of_squares,),
             checksum=values_checksum,
             varied=varied,
         )
@@ -217,6 +222,16 @@ class TileWriter:
         if self.saved:
             self._create(spare_name(self._name, merger), self._spare.body)
         return sum(self.saved.values(), Saved())
+
+
+def _varied_tensors(tile: Tile, values: Tensor) -> tuple[str, ...]:
+    """The names of the tensors whose values in this tile vary enough to look trained."""
+    names = []
+    for span in tile.spans:  # the part of one tensor that lies in this tile
+        lowest, highest = values[span.in_tile].aminmax()
+        if is_varied(float(lowest), float(highest)):
+            names.append(span.piece.name)
+    return tuple(names)
 
 
 def write_full(
