@@ -298,7 +298,7 @@ def test_shell_script_in_a_string_is_found(code: str) -> None:
 
 
 def test_wire_has_no_sockets() -> None:
-    names = ("constants", "frames", "letters", "limits", "model_files", "records")
+    names = ("constants", "file_format", "frames", "letters", "limits", "model_files", "records")
     paths = [SOURCE / "common" / "protocol" / f"{name}.py" for name in names]
     assert_none(listed(paths, lambda tree, _: rules.wire_imports(tree)))
 

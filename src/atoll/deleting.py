@@ -7,6 +7,13 @@ Matching files are deleted one by one, and a folder is removed only if it is emp
 A file that matches no pattern stays, and `atoll down` reports it. `tests/test_structure.py` checks
 that no other code deletes files, except through temporary folders.
 
+    patterns          relative to
+    `IN_STORE`        the run's *store*: the folder or bucket with its log and model
+    `IN_MODEL_COPY`   the folder in which a site keeps the model for restarts
+    `IN_PART`         the folder of a *part*: the syncer or a site, as `atoll up` starts it
+    `IN_RUN_FOLDER`   the run's folder on the user's machine. It includes `TIED_TO_RUN_ID`
+    `REMOTE_NAMES`    a part's folder on another machine
+
 On other machines, where Atoll may not be installed, `launcher/scripts/deleting.sh` does the
 deleting, with the patterns from this file.
 """

@@ -28,7 +28,8 @@ from atoll.cli.summary import json_summary
 from atoll.common.observe.dashboard.past import load_history
 from atoll.common.observe.status import load_status
 from atoll.common.protocol.addresses import Address
-from atoll.common.protocol.constants import FORMAT, PROTOCOL, Formatted
+from atoll.common.protocol.constants import PROTOCOL
+from atoll.common.protocol.file_format import FORMAT, Formatted
 from atoll.common.protocol.invite import invite_to, write_invite
 from atoll.common.protocol.private import write_private
 from atoll.common.store.log import OtherVersion

@@ -110,10 +110,10 @@ def _carry_out(operations: Operations, operation: Operation | None, channel: Cha
     while not operations.ready:  # the background threads are still preparing it
         channel.wake.wait(TIMEOUT_S)
         channel.wake.clear()
-        channel.check()
+        channel.raise_if_crashed()
     operations.carry_out(1)
     operations.settle()  # wait for the part that runs in the background
-    channel.check()  # raises the errors of those threads
+    channel.raise_if_crashed()  # raises the errors of those threads
 
 
 def free_device_bytes(device: torch.device) -> int | None:

@@ -4,6 +4,9 @@ The *driver* (`driver.py`) is the background thread that talks to the syncer. At
 the moment between two optimizer steps, the training thread puts a `Crossed` message in the driver's
 inbox. The driver answers by replacing fields of the `Channel`, which the training thread reads at
 its next step. So neither thread waits for the other while the loop trains.
+
+The driver also asks for *operations* (`distributed/`), which the training thread carries out at a
+boundary: to copy a fragment of the model for upload, or to install a merged version.
 """
 
 from __future__ import annotations
@@ -116,8 +119,8 @@ class Channel:
         late = "the run's parameters didn't arrive in time"
         return str(self.over or self.trouble or late)
 
-    def check(self) -> None:
-        """Raise if the driver has crashed."""
+    def raise_if_crashed(self) -> None:
+        """Raise DriverDiedError if `die` was called."""
         if self.cause is not None:
             raise DriverDiedError(
                 "one of Atoll's threads crashed, so no more work can be merged: "

@@ -92,7 +92,7 @@ class Leaving:
         finally:  # even after Ctrl-C
             self._shut_down(why, is_done=is_done, waits_for_operations=limit_s > 0)
         if limit_s > 0:  # the work was meant to be sent, so raise if the driver has crashed
-            self._channel.check()
+            self._channel.raise_if_crashed()
 
     def _shut_down(self, why: str, *, is_done: bool, waits_for_operations: bool) -> None:
         """Stop the threads, release the model, and tell the supervisor (`atoll run`). Without

@@ -147,7 +147,7 @@ class LearnerRuntime(LearnerFacts):
 
         `applied` is False if the optimizer skipped its update, as a GradScaler may make it do.
         """
-        self._channel.check()
+        self._channel.raise_if_crashed()
         if self.is_closed:
             raise LearnerOverError("this learner is closed: join again")
         if self._is_forked_child:
@@ -200,13 +200,13 @@ class LearnerRuntime(LearnerFacts):
     def _handle_stopped_driver(self) -> None:
         """Raise if the driver has crashed or failed. Install the final model once if it's due."""
         channel = self._channel
-        channel.check()
+        channel.raise_if_crashed()
         if channel.failed and channel.over is not None:
             self._raise_failure(channel.over)
         if self.has_ended and not (self._has_final_model or self.is_closed):
             self._has_final_model = True
             self._processes.install_final(self._reporter.report())
-            channel.check()
+            channel.raise_if_crashed()
 
     def _raise_failure(self, why: Reason) -> NoReturn:
         """Tell `atoll run` whether a restart may help, and end the loop with an error."""

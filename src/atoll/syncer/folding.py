@@ -20,7 +20,7 @@ from atoll.common.store.log.chain import ALL, Chain, Stored
 from atoll.common.store.log.retention import FOLD_AT
 from atoll.syncer.context import Context
 from atoll.syncer.merger import MergerFailed
-from atoll.syncer.merger.orders import FULL
+from atoll.syncer.merger.orders import DISK_IS_FULL
 from atoll.syncer.merger.pool import MergerPool
 from atoll.syncer.snapshot_store import SnapshotStore
 from atoll.tensors import Layout
@@ -89,7 +89,7 @@ class Folding:
         try:
             return self._fold_if_room(fragment, chains)
         except (MergerFailed, DiskFull) as error:
-            is_disk_full = isinstance(error, DiskFull) or error.code == FULL
+            is_disk_full = isinstance(error, DiskFull) or error.code == DISK_IS_FULL
             if not is_disk_full:
                 raise
         self._store.make_room()

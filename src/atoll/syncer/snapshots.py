@@ -11,9 +11,9 @@ has just been replaced could delete the old copies, while its successor doesn't 
 
 So a snapshot goes back and forth between two threads. Without folding, step 2 leads straight to 4:
 
-    1. control thread   `reached`          a snapshot is due: copy the state
+    1. control thread   `advance`          a snapshot is due: copy the state
     2. worker           `_fold_and_write`  write full copies, and queue them for the log
-    3. control thread   `_on_folded`       they are in the log; the next `reached` goes on
+    3. control thread   `_on_folded`       they are in the log; the next `advance` goes on
     4. worker           `_write`           write the snapshot, and delete old files
     5. control thread   `_on_finished`     the next snapshot may start
 
@@ -91,13 +91,16 @@ class Snapshots:
         """Count a merge towards the next snapshot."""
         self._num_merges += 1
 
-    def reached(self, entry_id: EntryId) -> None:
-        """Start a snapshot if one is due. Called each time the core has applied a log entry."""
+    def advance(self, entry_id: EntryId) -> None:
+        """Hand a folded snapshot to the worker for writing, or else start a snapshot if one is due.
+
+        Called each time the core has applied a log entry.
+        """
         assert self._run is not None, "entries are only reported once the run has begun"
         state = self._run.state
         # Milestones are fractions of the run's length, which a site that joins may change.
         budget = state.workload.length.total(self._context.settings.run)
-        self.store.retention = Retention(self.store.retention.num_permanent, budget)
+        self.store.retention = Retention(self.store.retention.num_permanent, budget=budget)
         is_due = self._is_due(state, entry_id)
         workers = self._context.workers
         if self._folded_capture is not None:
@@ -117,7 +120,8 @@ class Snapshots:
         service = settings.service
         passed_s = state.now_s - self._last_began_s
         num_rounds = self._num_merges / len(state.fragments)
-        # The setting assumes P merges per round, but a large model may have more fragments.
+        # A round has one merge per fragment. The setting assumes the configured number of
+        # fragments, P, but a large model may have more.
         rounds_per_snapshot = service.snapshot_every_merges / settings.protocol.P
         has_many_merges = num_rounds >= rounds_per_snapshot
         has_old_merges = self._num_merges > 0 and passed_s >= service.snapshot_every_s
@@ -127,10 +131,10 @@ class Snapshots:
             and passed_s >= MIN_BUCKET_INTERVAL_S
         )
         is_log_long = entry_id.entry >= self._last_entry + MAX_ENTRIES
-        spent_before = self.store.budget_at_newest
-        passed_milestone = bool(self.store.retention.milestone(spent_before, state.merged_length))
+        merged_now, merged_at_snapshot = state.merged_length, self.store.budget_at_newest
+        passed_milestone = bool(self.store.retention.milestone(merged_at_snapshot, merged_now))
         # This stays true until a snapshot succeeds, so after a failure it would fire at each entry.
-        was_rolled_back = state.merged_length < spent_before and not self.trouble
+        was_rolled_back = merged_now < merged_at_snapshot and not self.trouble
         return (
             has_many_merges
             or has_old_merges
@@ -144,6 +148,7 @@ class Snapshots:
         """Copy the run's state, which must be exactly the state after the given entry."""
         context = self._context
         parameters = run.parameters
+        _kind, encoded_core = pack(run.core.durable())  # without the rounds that are under way
         snapshot = Snapshot(
             entry=entry_id.entry,
             digest=entry_id.digest,
@@ -153,8 +158,8 @@ class Snapshots:
             merging=parameters.merging,
             layout=parameters.plain_layout,
             chains=parameters.chains,
-            core=pack(run.core.durable())[1],
-            kept=(),
+            core=encoded_core,
+            kept=(),  # `SnapshotStore.write` fills in which snapshots to keep
             revoked=dict(context.revocations),
             usage=context.log.usage,
         )
@@ -175,8 +180,8 @@ class Snapshots:
         snapshot = replace(capture.snapshot, chains=result.chains)
         capture = replace(capture, snapshot=snapshot, trouble=result.trouble)
         if result.new_copies:
-            then = partial(self._on_folded, result.new_copies, capture)
-            self._context.log.write([Folded(full) for full in result.new_copies], then)
+            once_logged = partial(self._on_folded, result.new_copies, capture)
+            self._context.log.write([Folded(full) for full in result.new_copies], once_logged)
         else:
             self._write(capture)
 
@@ -192,12 +197,12 @@ class Snapshots:
             )
         if trouble:
             log.error("%s", trouble)
-        self._context.control.ask(self._on_finished, trouble)
+        self._context.control.ask(self._on_finished, trouble)  # runs it on the control thread
 
     # ------------------------------------------------------------ on the control thread again
 
     def _on_folded(self, folded: list[Stored], capture: CapturedRun) -> None:
-        """Start using the new full copies, now that they are in the log. The next call of `reached`
+        """Start using the new full copies, now that they are in the log. The next call of `advance`
         writes the snapshot, unless the syncer is stopping.
         """
         assert self._run is not None, "a snapshot is of a run"

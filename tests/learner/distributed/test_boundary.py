@@ -226,8 +226,8 @@ def test_saved_shard_is_only_used_if_it_is_sound(
 
 def test_dead_driver_raises_its_cause() -> None:
     channel = Channel()
-    channel.check()
+    channel.raise_if_crashed()
     channel.die(RuntimeError("the dog ate it"))
     with pytest.raises(DriverDiedError, match="RuntimeError: the dog ate it") as caught:
-        channel.check()
+        channel.raise_if_crashed()
     assert isinstance(caught.value.__cause__, RuntimeError)

@@ -1,6 +1,7 @@
 """The formats of the messages between learners and the syncer, and who may send them.
 
     constants.py    the protocol's version, paths, headers and sizes
+    file_format.py  the version number of Atoll's files
     frames.py       control messages as JSON
     limits.py       the allowed size or range of each field in a control message
     letters.py      the same messages as signed files, for learners that only share a bucket

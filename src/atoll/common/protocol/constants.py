@@ -1,8 +1,7 @@
 """The constants that learners and the syncer must agree on: versions, HTTP paths and size limits.
 
-A learner and its syncer must use the same `PROTOCOL`, and a run's files must have a `FORMAT` that
-this version reads. A mismatch is refused with an error that names both versions.
-docs/contributing/protocol.md describes each request.
+A learner and its syncer must use the same `PROTOCOL`, which `check_protocol` enforces. Files have
+their own version number (`file_format.py`). docs/contributing/protocol.md describes each request.
 
 The model is split into *fragments*, which are merged one at a time. A fragment is transferred in
 *tiles* of a few million values each. The syncer's *merger* processes do the arithmetic.
@@ -16,25 +15,20 @@ from atoll.common.protocol import WireError
 
 PROTOCOL = 12
 """The protocol version. Increment it if an older learner or syncer would no longer work."""
-FORMAT = 16
-"""The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if an
-older Atoll could no longer read them.
-"""
-OLDEST_FORMAT = 14
-"""The format of the previous minor version, whose runs this version still reads."""
-EXPORTED_BY = {13: "0.6", 14: "0.6"}
-"""For each earlier format, the newest version of Atoll that can export all of its runs."""
 
 PROTOCOL_HEADER = "Atoll-Protocol"
 """The header with the client's protocol version. Every request has it."""
 LEARNER_HEADER = "Atoll-Learner"
 """The header with the learner's name, so that the syncer can count each learner's traffic."""
 
+# For dashboards. These two paths are absolute.
 STATUS = "/api/status"
 HISTORY = "/api/history"
+
 ROOT = f"/atoll/v{PROTOCOL}"
 """The prefix of a run's paths: the paths below are relative to `{ROOT}/{run}`."""
 CONTROL = "control"
+"""The WebSocket for a learner's control messages. Each message is one *frame*."""
 SETTINGS = "settings"
 LAYOUT = "layout"
 MODEL_FILES = "model-files"
@@ -84,7 +78,8 @@ def is_order(path: str) -> bool:
     """Whether this is the path of an *order*: a command, such as `stop`, that only operators may
     give.
     """
-    return path.partition("?")[0].rpartition("/")[2] in (STOP, RETIRE, REVOKE, SITES)
+    last_segment = path.partition("?")[0].rpartition("/")[2]
+    return last_segment in (STOP, RETIRE, REVOKE, SITES)
 
 
 class Commit(msgspec.Struct, frozen=True):
@@ -105,35 +100,13 @@ class Committed(msgspec.Struct, frozen=True):
     """Whether the mergers are still reading the tiles from the bucket. If so, commit again."""
 
 
-def upload_name(folder: str, learner: str, place: str, tile: int) -> str:
+def upload_name(folder: str, learner: str, upload_path: str, tile: int) -> str:
     """The file name of an uploaded tile in a bucket.
 
-    `folder` belongs to the learner's invite (`letters.folder_of`), and `place` is the upload's
-    path: `PSEUDO_GRADIENT` or `INITIAL`, filled in.
+    `folder` belongs to the learner's invite (`letters.folder_of`), and `upload_path` is
+    `PSEUDO_GRADIENT` or `INITIAL`, filled in.
     """
-    return f"{UPLOADS}/{folder}/{learner}.{place.replace('/', '-')}.{tile:04d}"
-
-
-class Formatted(msgspec.Struct):
-    """The one field that invites, tapes and log files have in every version of Atoll."""
-
-    format: int
-
-
-def other_format(file_format: int) -> str:
-    """Why a run's file with this format is refused, and what to do; empty if it is accepted."""
-    if OLDEST_FORMAT <= file_format <= FORMAT:
-        return ""
-    fix = "continue with that version"
-    if file_format in EXPORTED_BY:
-        fix = f"export the run with Atoll {EXPORTED_BY[file_format]}"
-    return f"{written_by_other(file_format)}: {fix}, or start a new run in another folder"
-
-
-def written_by_other(file_format: int) -> str:
-    """The part of an error message that names a file's format and the current format."""
-    formats = f"format {file_format}; this version uses {FORMAT}"
-    return f"was written by another version of Atoll ({formats})"
+    return f"{UPLOADS}/{folder}/{learner}.{upload_path.replace('/', '-')}.{tile:04d}"
 
 
 def check_protocol(header: str | None) -> None:

@@ -16,7 +16,7 @@ import msgspec
 
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.addresses import Address, is_loopback, parse_address
-from atoll.common.protocol.constants import FORMAT, Formatted, other_format
+from atoll.common.protocol.file_format import FORMAT, Formatted, why_format_is_refused
 from atoll.common.protocol.passes import Pass, Role, Secret, issue, read_pass, run_id
 from atoll.common.protocol.private import read_private, write_private
 
@@ -143,7 +143,7 @@ def read_secret(path: Path) -> Secret:
 def _decoded(raw: bytes, path: Path) -> _File:
     """Decode an invite file, after checking that this version can read its format."""
     with suppress(msgspec.DecodeError):
-        why_unsupported = other_format(_format_decoder.decode(raw).format)
+        why_unsupported = why_format_is_refused(_format_decoder.decode(raw).format)
         if why_unsupported:
             raise AccessError(f"{path} {why_unsupported}")
         return _file_decoder.decode(raw)

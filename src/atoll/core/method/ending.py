@@ -15,8 +15,8 @@ is merged as soon as no site *owes* it work, which means that all trained steps 
 site's whole model.
 
 **The wait for each site is limited**: to the time after which its training loop counts as hung
-(`unmerged.patience_s`), plus the time that its link needs for the transfers. A site that loses its
-connection meanwhile gets `max_away_s` to come back. After that, the run ends without the site's
+(`unmerged.hang_timeout_s`), plus the time that its link needs for the transfers. A site that loses
+its connection meanwhile gets `max_away_s` to come back. After that, the run ends without the site's
 work, and reports how much is missing.
 """
 
@@ -87,7 +87,7 @@ def _deadline_s(
         # If the site went away before the run began to end, the others have made up for its work.
         went_away_while_ending = member.gone_since_s >= state.finishing_s
         return member.gone_since_s + run.max_away_s if went_away_while_ending else 0.0
-    patience_s = unmerged.patience_s(settings, run, member)
+    patience_s = unmerged.hang_timeout_s(settings, run, member)
     # The forward passes of an evaluation extend the deadline, unless the user has stopped the run.
     is_urgent = state.stop is not None and state.stop.cause == "stopped"
     active_s = member.stepped_s if is_urgent else max(member.stepped_s, member.alive_s)

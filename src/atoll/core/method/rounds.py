@@ -174,7 +174,7 @@ class Rounds:
 
     def count_unmerged(self, member: Member) -> None:
         """Tell the workload how much of a learner's work is still expected to be merged."""
-        amounts = unmerged.amounts(self.state, self.settings, self.run, member)
+        amounts = unmerged.expected_by_fragment(self.state, self.settings, self.run, member)
         self.workload.on_unmerged(member, amounts)
 
     def _add_to_open_rounds(self, member: Member) -> None:

@@ -1,15 +1,18 @@
 """Detects *stalled* sites, which occupy their machines without contributing to the model.
 
 `stopping.py` stops such a site. If all sites have stalled, it suspends the run instead.
-Each trusted site has three timers (`Clocks`). With the default settings, and steps of one second:
+Three of a trusted site's timers (`Clocks`) have limits. By default, and with steps of one second:
 
     timer         measures                      limit        catches
     `paused_s`    an announced pause            1 hour       an evaluation that hangs
     `idle_s`      training time since a step    30 minutes   a deadlock, or endless fp16 overflows
     `unmerged_s`  training time since a merge   34 minutes   a link that is too slow for any upload
 
+The hour is the setting `max_held_s`, and the 30 minutes are `patience_s`. A fourth timer, `busy_s`,
+measures a pause's whole length. It only leads to a warning (`long_pauses`).
+
 A forward pass or a skipped sample is a *sign of life*, and resets the first two timers. So an
-evaluation may take any time, unless it hangs.
+evaluation may take any time, unless it hangs. `merge_results.py` and `versions.py` reset the third.
 
 A site's first steps get an hour, because they may compile the model. Slow steps, long rounds and
 large fragments raise the limits.
@@ -28,17 +31,17 @@ from atoll.core.method.interface import Workload
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
 from atoll.core.method.timing import quorum_step_s
-from atoll.core.method.unmerged import MISSED_CALLS
+from atoll.core.method.unmerged import MISSED_ROUNDS
 from atoll.core.reasons import HUNG, STALLED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL
 from atoll.core.wording import duration
 
-MOST_SKIPPED = 30
+MAX_SKIPPED_STEPS = 30
 """An fp16 gradient scaler halves its scale whenever it skips a step. After this many skipped steps
 in a row, no useful scale is left to try.
 """
-NOTHING_COUNTS = "no site's training was reaching the model"
+ALL_STALLED = "no site's training was reaching the model"
 """The reason shown for a run that is suspended because all its sites have stalled."""
 IF_NORMAL = "If that is normal, raise {} under [run]"
 
@@ -58,7 +61,7 @@ def note_report(
 
     # A loop that skips every step still runs forward passes, so those are no sign of life.
     num_skipped_in_a_row = report.received.skipped
-    skips_every_step = num_skipped_in_a_row >= MOST_SKIPPED
+    skips_every_step = num_skipped_in_a_row >= MAX_SKIPPED_STEPS
     shows_life = report.signs_of_life != clocks.signs_of_life and not skips_every_step
     clocks.signs_of_life = report.signs_of_life
     if shows_life:
@@ -96,7 +99,8 @@ def _are_merges_delayed(state: MethodState, settings: ProtocolSettings, workload
     No site is blamed for the lack of merges while a link is measured, while merging is paused for
     missing data, or while a quorum above 1 may lack a site that isn't training.
     """
-    if intervals.are_calls_paused(state) or workload.is_merging_paused():
+    is_waiting_for_link_speed = intervals.are_calls_paused(state)
+    if is_waiting_for_link_speed or workload.is_merging_paused():
         return True
     not_training = (
         site.report.busy or not site.step or site.has_stopped or site.state == AWAY
@@ -121,9 +125,8 @@ def why_stalled(
     if reason := _why_not_merged(state, settings, run, member):
         # If no site's work is being merged, the fault is probably not this site's. Then it only
         # counts as stalled once all sites have.
-        are_others_merged = _has_recent_merge(
-            state, _unmerged_limit_s(state, settings, run, member)
-        )
+        limit_s = _unmerged_limit_s(state, settings, run, member)
+        are_others_merged = _has_recent_merge(state, within_s=limit_s)
         if are_others_merged or have_all_stalled(state, settings, run, workload):
             return reason
     return None
@@ -159,18 +162,18 @@ def _why_not_stepping(
     name, skipped = member.name, member.report.received.skipped
     # A restart may help if the site has worked before.
     code = HUNG if member.tokens_in_all_merges else STALLED
-    long_limit_s = max(run.max_held_s, run.patience_s)  # by default an hour, and 30 minutes
-    if clocks.paused_s > fraction * long_limit_s:
+    pause_limit_s = max(run.max_held_s, run.patience_s)
+    if clocks.paused_s > fraction * pause_limit_s:
         text = f"{name} has paused for {duration(clocks.paused_s)}, without a forward pass"
         return Reason(code, f"{text}. {IF_NORMAL.format('max_held_s')}")
-    if skipped >= MOST_SKIPPED and clocks.idle_s > fraction * run.patience_s:
+    if skipped >= MAX_SKIPPED_STEPS and clocks.idle_s > fraction * run.patience_s:
         text = f"{name} has skipped its last {skipped:,} steps, as after an overflow in fp16"
         return Reason(STALLED, f"{text}. Use bf16, or a lower learning rate")
-    if member.step_s:
+    if member.step_s:  # its step time is known
         limit_s = run.patience_s + _longest_usual_step_s(settings, member)
         setting = "patience_s"
     else:  # it is still in its first steps, which may compile the model
-        limit_s, setting = long_limit_s, "max_held_s"
+        limit_s, setting = pause_limit_s, "max_held_s"
     if clocks.idle_s > fraction * limit_s:
         text = f"{name} has taken no step for {duration(clocks.idle_s)}"
         return Reason(code, f"{text}. {IF_NORMAL.format(setting)}")
@@ -188,7 +191,8 @@ def _why_not_merged(
     unmerged_s = state.clocks[member.name].unmerged_s
     limit_s = _unmerged_limit_s(state, settings, run, member)
     if _has_recent_merge(state, limit_s):
-        # Rounds that were lengthened for slow links do produce merges, so allow for them.
+        # Merging works, but slow links may have made the rounds longer than `H` steps. So also
+        # allow for missing rounds of the length that the links have recently needed.
         limit_s += _missed_rounds_s(state, settings, member, round_steps=state.needed_steps)
     if member.step_s and unmerged_s > fraction * limit_s:
         text = f"no work of {member.name} has been merged for {duration(unmerged_s)}"
@@ -204,15 +208,16 @@ def _unmerged_limit_s(
     By default, with steps of 1 s: 1800 s, plus 4 rounds of 24 steps, plus 120 s.
     """
     missed_rounds_s = _missed_rounds_s(state, settings, member, round_steps=settings.H)
-    return run.patience_s + missed_rounds_s + run.fragment_s
+    slow_upload_s = run.fragment_s  # enough for the largest fragment at 1 MB/s
+    return run.patience_s + missed_rounds_s + slow_upload_s
 
 
 def _missed_rounds_s(
     state: MethodState, settings: ProtocolSettings, member: Member, round_steps: int
 ) -> float:
-    """How long `MISSED_CALLS` rounds take, at the site's pace or the run's, whichever is slower."""
+    """How long `MISSED_ROUNDS` rounds take, at the slower of the site's pace and the run's."""
     step_s = max(member.step_s, quorum_step_s(state, settings))
-    return round_steps * (MISSED_CALLS * step_s)
+    return round_steps * (MISSED_ROUNDS * step_s)
 
 
 def _has_recent_merge(state: MethodState, within_s: float) -> bool:

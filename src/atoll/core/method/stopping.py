@@ -60,7 +60,7 @@ class SiteStopper:
         if reason is None:
             return
         if stalls.have_all_stalled(state, settings, run, workload):
-            why = f"{stalls.NOTHING_COUNTS}: {reason}"
+            why = f"{stalls.ALL_STALLED}: {reason}"
             self._phases.stop(Stop("stalled", why))
             self._tell_to_exit(Reason(SUSPENDED, why), state.trusted())
             return

@@ -6,7 +6,7 @@ be lost: that of a site that is away, hangs, or can't get its uploads through.
 
 Fragments of the model are merged separately, so the estimate is per fragment. Say that a learner is
 at step 50, and has begun one more step. Its work is merged up to step 40 in fragment 0, and up to
-step 46 in fragment 1. Then `amounts` returns 11 and 5 steps.
+step 46 in fragment 1. Then `expected_by_fragment` returns 11 and 5 steps.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LEFT
 from atoll.core.troubles import UNSENT
 
-MISSED_CALLS = 4
+MISSED_ROUNDS = 4
 """If a fragment has had this many rounds since a site's last merge, the site's uploads are assumed
 not to get through.
 """
 
 
-def amounts(
+def expected_by_fragment(
     state: MethodState, settings: ProtocolSettings, run: RunSettings, member: Member
 ) -> list[float]:
     """For each fragment, the work that is expected to be merged, in the run's steps or tokens."""
@@ -37,9 +37,9 @@ def amounts(
 
 def settled_step(member: Member, fragment: Fragment) -> int:
     """The step up to which a learner's work in this fragment has been merged or dropped."""
-    origins = member.report.origins  # the learner's own count, which includes work that it dropped
+    reported = member.report.origins  # the same steps by the learner's count, with dropped work
     merged = member.merged_up_to_step.get(fragment.number, 0)
-    return max(merged, origins[fragment.number]) if origins else merged
+    return max(merged, reported[fragment.number]) if reported else merged
 
 
 def sent_step(member: Member, fragment: Fragment) -> int:
@@ -49,13 +49,15 @@ def sent_step(member: Member, fragment: Fragment) -> int:
     return max([settled_step(member, fragment), *steps])
 
 
-def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> float:
+def hang_timeout_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> float:
     """How long a training loop may go without a step or a forward pass before it counts as hung."""
+    longest_pause_s = run.max_held_s  # an hour by default
     if member.report.busy:  # nobody knows how long an evaluation takes
-        return run.max_held_s
+        return longest_pause_s
     # Until the second step, only the first one's time is known. It includes loading and compiling.
     step_s = member.step_s or (member.stepped_s - member.life_began_s)
-    return run.max_away_s + settings.busy_after_steps * min(step_s, run.max_held_s)
+    # A few step times, plus as long as a disconnected site would be waited for.
+    return run.max_away_s + settings.busy_after_steps * min(step_s, longest_pause_s)
 
 
 def is_getting_through(state: MethodState, member: Member) -> bool:
@@ -75,20 +77,20 @@ def _is_expected(
         return False
     has_merged_work = bool(member.step_tokens)
     if not has_merged_work and measurements.is_being_measured(member, state, settings):
-        return False  # its first upload may take longer than the whole run
+        return False  # its link's speed is unknown: an upload may take longer than the run
     if not are_steps_credible(
         member.step, state.now_s - member.life_began_s, state.usual_step.took_s
     ):
-        return False
+        return False  # it claims more steps than it can have taken
     active_s = max(member.stepped_s, member.alive_s)
-    return member.has_stopped or state.now_s < active_s + patience_s(settings, run, member)
+    return member.has_stopped or state.now_s < active_s + hang_timeout_s(settings, run, member)
 
 
 def _unmerged_in(fragment: Fragment, state: MethodState, run: RunSettings, member: Member) -> float:
     """A learner's unmerged work in one fragment, including the steps that it has only begun."""
-    call_times_s = [at_s for _, at_s in fragment.calls[-MISSED_CALLS:]]
-    has_missed_calls = len(call_times_s) == MISSED_CALLS and call_times_s[0] > member.merged_s
-    if not member.step or has_missed_calls:
+    round_starts_s = [at_s for _, at_s in fragment.calls[-MISSED_ROUNDS:]]
+    has_missed_rounds = len(round_starts_s) == MISSED_ROUNDS and round_starts_s[0] > member.merged_s
+    if not member.step or has_missed_rounds:
         return 0.0
     if member.state == LEFT:  # only what it has uploaded can still be merged
         last_step, num_ahead = sent_step(member, fragment), 0

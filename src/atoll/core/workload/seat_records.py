@@ -1,17 +1,16 @@
 """Changes the seats when the log's records are applied (`records.py`, `join_records.py`).
 
 A *seat* is a numbered place in the run, which a replacement site inherits (`seats.py`). A *plain
-loop* is a script that runs to its own end. The run may still stop such a loop once its seat's work
-is done, unless the seat has `runs_to_own_end` set.
+loop* is a script that decides itself how many steps it takes. Such loops divide the data by each
+training on its seat's *slice* of every batch.
 
-    event                                `runs_to_own_end`       the seat's `end`
-    a site takes it with a new process   false                   forgotten, unless the run relies on
-                                                                 it and waits for this site's loop
-    a loop begins in it                  as the record says
-    its loop moves to another seat       false
-    its loop ends by itself                                      set
-    any loop's end is final              false, if restarted
-    new slices leave it out              false
+    `take_seat`        a site joins
+    `apply_loop`       a plain loop begins in a seat, or moves to another
+    `apply_slices`     the batches are divided anew
+    `apply_finished`   a loop has ended by itself, which sets `Seat.end`
+
+The run stops a plain loop once its seat's work is done, unless `Seat.runs_to_own_end` is set. Only
+`apply_loop` sets that flag, but all four functions may clear it.
 """
 
 from __future__ import annotations
@@ -29,16 +28,17 @@ from atoll.core.workload.state import Slicing, WorkloadState
 
 def take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
     """Give a joining site a seat."""
-    site, plan = state.sites[name], state.lives[name].plan or NO_PLAN
+    site = state.sites[name]
+    plan = state.lives[name].plan or NO_PLAN  # its job, and what the run does with that job
     number = _choose_seat(state, name, plan)
     seat = state.seats.taken.setdefault(number, Seat(plan=plan))
     site.is_too_late = False
     if is_new_process:  # its script has started again
-        state.seats.forget_unconfirmed_end(name)
+        state.seats.forget_unconfirmed_end(name)  # an early end that an error may have caused
         site.has_loop_ended = False
         seat.runs_to_own_end = False  # a `loop` record will say if the new loop runs to its own end
         run_waits_for_loop = plan.assignment.ends_itself
-        if not run_waits_for_loop:
+        if not run_waits_for_loop:  # the run will stop this site, so no earlier end applies
             seat.end = None
     # A loop that resumes from its own checkpoint has fewer steps left, but its seat isn't shorter.
     is_plain_loop = plan.job.ends_itself
@@ -52,14 +52,16 @@ def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:
     """The number of a joining site's seat.
 
     A site keeps its seat, unless another site has taken it meanwhile. Otherwise it inherits the
-    first abandoned seat that had the same dataset, or gets a new seat.
+    first abandoned seat that had the same dataset, or gets a new seat. A seat is abandoned if its
+    last site is no longer expected, nobody else sits in it, and its loop hasn't ended by itself.
     """
     taken = state.seats.taken
     for number, seat in taken.items():
         if seat.site == name:
             return number
-    here = [member.name for member in state.view.roster.everybody()]
-    expected = {*here, *state.missing, *state.listed}
+    members = [member.name for member in state.view.roster.everybody()]
+    launched = state.listed  # the sites that `atoll up` has started, even if they haven't joined
+    expected = {*members, *state.missing, *launched}
     in_use = {state.sites[other.name].seat for other in other_trusted_sites(state, name)}
     for number, seat in sorted(taken.items()):
         is_abandoned = seat.site not in expected and number not in in_use and seat.end is None
@@ -93,7 +95,7 @@ def apply_finished(state: WorkloadState, fields: Fields) -> None:
         is_restarted = seat.work_before_loop != 0
         if is_restarted:
             seat.runs_to_own_end = False
-    if "is_needed" not in fields:
+    if "is_needed" not in fields:  # stop waiting for this site to come back
         state.missing.pop(name, None)
 
 
@@ -112,13 +114,7 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
     site = state.sites[name]
     if number != site.seat:  # it leaves its old seat, whose work it has trained
         old = state.seats.taken[site.seat]
-        reached = int(fields["left_at"])
-        old.position_by_fragment = {
-            fragment: max(reached, old.position_by_fragment.get(fragment, 0))
-            for fragment in range(num_fragments)
-        }
-        old.site = ""
-        old.runs_to_own_end = False
+        _leave_seat(old, int(fields["left_at"]), num_fragments)
         site.seat = number
         state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
     seat = state.seats.taken[number]
@@ -126,15 +122,26 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
     seat.work_before_loop = float(fields["began_at"])
     is_restarted = seat.work_before_loop > 0
     if seat.runs_to_own_end and is_restarted:
-        state.loops.have_begun_again = True
+        state.loops.have_begun_again = True  # so the run is longer than its config says
     if "on_time_s" in fields:
         state.loops.last_on_time_s = float(fields["on_time_s"])
+
+
+def _leave_seat(seat: Seat, reached: int, num_fragments: int) -> None:
+    """Free a seat, and count its data up to sample `reached` as merged in every model fragment."""
+    seat.position_by_fragment = {
+        fragment: max(reached, seat.position_by_fragment.get(fragment, 0))
+        for fragment in range(num_fragments)
+    }
+    seat.site = ""
+    seat.runs_to_own_end = False
 
 
 def apply_slices(state: WorkloadState, fields: Fields) -> None:
     """Apply a `slices` record. It replaces all slicings from its first position on.
 
-    Its field `divisions` is a JSON list of `[first_sample, period, {seat: [start, stop]}]`.
+    A `Slicing` gives each seat its part of every `period` samples, from `first_sample` on. The
+    field `divisions` is a JSON list of them: `[first_sample, period, {seat: [start, stop]}]`.
     """
     new = [
         Slicing(first_sample, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})

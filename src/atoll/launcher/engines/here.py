@@ -52,10 +52,10 @@ TAIL_BYTES_PER_LINE = 1000
 class Here(Engine):
     """Runs parts on this machine. `Engine` documents the methods."""
 
-    poll_s = 0.0
-    is_always_paid = True
-    divides_gpus = True
-    loses_site_files = False
+    poll_s = 0.0  # the states are local files, which are cheap to read
+    is_always_paid = True  # stopping a part doesn't release the machine
+    divides_gpus = True  # the sites share this machine's GPUs
+    loses_site_files = False  # what a site writes stays in the user's folder
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
@@ -68,6 +68,7 @@ class Here(Engine):
         """How many sites divide this machine's CPUs. `check` sets it."""
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
+        """Refuse sites of several machines. Returns the parts, with the GPUs divided among them."""
         if any(part.table.nodes > 1 for part in parts):
             raise EngineError("this machine is only one node: remove `nodes`")
         self._num_sites = max(1, sum(not part.is_syncer for part in parts))
@@ -75,6 +76,7 @@ class Here(Engine):
         return share_gpus(parts, Gpus.listed_in(listing))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
+        """Write the part's files. It doesn't need `work`, the packed working folder."""
         part_folder = self._parts_folder / part.name
         part_folder.mkdir(0o700, parents=True, exist_ok=True)
         self.folder.claims.mkdir(exist_ok=True)  # where sites record which output folders they use
@@ -133,7 +135,7 @@ class Here(Engine):
         overrides = {
             "PATH": path,
             "ATOLL_IN_PLACE": "1",  # tells `start.sh` to run in the working folder, without a copy
-            CLAIMS: str(self.folder.claims.absolute()),
+            CLAIMS: str(self.folder.claims.absolute()),  # so that no two sites share an output
         }
         return {**defaults, **os.environ, **overrides}
 
@@ -141,12 +143,13 @@ class Here(Engine):
         found = {}
         for script in self._parts_folder.glob(f"*/{SCRIPT}"):
             part_folder = script.parent
-            is_running = self._is_running(part_folder.name)
-            end = "running" if is_running else _text_or_empty(part_folder / "ended").strip()
+            if self._is_running(part_folder.name):
+                end = "running"
+            else:  # the exit code, or empty if the script hasn't written one
+                end = _text_or_empty(part_folder / "ended").strip()
             stamp = _text_or_empty(part_folder / "stamp")
-            found[part_folder.name] = PartState.of_folder(
-                stamp, end, _text_or_empty(part_folder / STATE)
-            )
+            state_json = _text_or_empty(part_folder / STATE)
+            found[part_folder.name] = PartState.of_folder(stamp, end, state_json)
         return found
 
     def _is_running(self, name: str) -> bool:
@@ -168,6 +171,7 @@ class Here(Engine):
         return ""
 
     def stop(self, name: str) -> None:
+        """Send SIGTERM, and SIGKILL if the part is still running `STOP_S` seconds later."""
         for signal_number in (signal.SIGTERM, signal.SIGKILL):
             if self._is_running(name):
                 # The part may have just exited, or its `pid` file may still be empty.
@@ -189,13 +193,15 @@ class Here(Engine):
         """Stop the tied parts, the syncer last."""
         # A later `atoll up` may have replaced a part. Then our process has ended.
         running = [name for name, process in self._tied.items() if process.returncode is None]
-        if set(running) - {SYNCER}:
+        running_sites = [name for name in running if name != SYNCER]
+        if running_sites:
             print("stopping the sites here, once they have sent their work", file=sys.stderr)
-        for name in running:
-            if name != SYNCER:
-                self._close_tie(name)  # so that all sites leave at the same time
-        for name in sorted(running, key=lambda name: name == SYNCER):
+        for name in running_sites:
+            self._close_tie(name)  # so that all sites leave at the same time
+        for name in running_sites:
             self.stop(name)
+        if SYNCER in running:
+            self.stop(SYNCER)
         for name in list(self._tied):  # only those that had ended already are left
             self._close_tie(name)
 
@@ -204,6 +210,7 @@ class Here(Engine):
         return []  # `RunFolder.delete` reports other files
 
     def fetch_syncer_json(self) -> bytes | None:
+        """The syncer's part.json; empty if there is none."""
         return _text_or_empty(self._parts_folder / SYNCER / PART).encode()
 
     def route_to_syncer(self, port: int, site: Engine) -> Address:

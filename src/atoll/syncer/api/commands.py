@@ -35,6 +35,7 @@ class Call:
     num_bytes: int | None
     """The size of the body, if the sender declared it."""
     receive: Callable[[], Awaitable[bytes]]
+    """Reads the body without a size check. Commands use `body`."""
 
     async def body(self, limit_bytes: int) -> bytes:
         """Read the body. Raises Refusal if it is larger than the limit."""
@@ -65,17 +66,17 @@ class Command(NamedTuple):
 
 def pass_in(authorization: str, secret: Secret) -> Pass:
     """Return the pass in an Authorization header. Raises Refusal unless its signature is valid."""
-    found = presented(authorization, secret)
-    if found is None:
+    verified_pass = presented(authorization, secret)
+    if verified_pass is None:
         raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
-    return found
+    return verified_pass
 
 
 class PassChecks:
     """The checks for a pass whose signature is valid. A failed check raises Refusal.
 
     Each request goes through `check_pass` (may this sender be served at all?), and then through
-    `check_request` (may it do this?). They are separate because a caller lifts its limits on
+    `check_request` (may it do this?). They are separate so that the server can lift its limits on
     unauthenticated connections in between.
     """
 
@@ -88,13 +89,14 @@ class PassChecks:
         """
         if not pass_.is_guest:
             return None
-        return self._context.allowances.setdefault(pass_.claim, Allowance(pass_))
+        unsigned_pass = pass_.claim  # everybody who uses the same pass shares its limits
+        return self._context.allowances.setdefault(unsigned_pass, Allowance(pass_))
 
     async def check_pass(
         self, pass_: Pass, learner: str, connection: Caller | None, price_s: float
     ) -> None:
         """Check that a pass is still valid for this learner, and charge a guest's rate limit
-        `price_s`. A guest that is over its limit has to wait here.
+        `price_s` (see `price_of`). A guest that is over its limit has to wait here.
         """
         self._context.revocations.check(pass_, learner)
         allowance = self.allowance(pass_)

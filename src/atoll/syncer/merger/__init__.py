@@ -32,7 +32,7 @@ class MergerLost(Exception):
 
 
 class MergerFailed(Exception):
-    """A merger couldn't complete a call. `code` is `STORE`, `FULL` or `NOT_FINITE`
+    """A merger couldn't complete a call. `code` is `STORE_FAILED`, `DISK_IS_FULL` or `NOT_FINITE`
     (`orders.py`).
     """
 

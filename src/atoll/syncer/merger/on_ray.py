@@ -26,7 +26,7 @@ from atoll.common.store.listing import own_names
 from atoll.common.store.log.reader import LOG
 from atoll.common.store.places import store_at
 from atoll.syncer.merger import MergerFailed, MergerLost
-from atoll.syncer.merger.orders import STORE, Failure, MergerSetup
+from atoll.syncer.merger.orders import STORE_FAILED, Failure, MergerSetup
 from atoll.syncer.merger.process import MAX_CALLS
 
 CONNECT_S = 10.0
@@ -53,7 +53,7 @@ class _Actor:
     def call(self, method: str, *args: Any) -> Any:
         if not self._sees_run:
             fix = "mount that folder at the same path on every machine, or use a bucket"
-            return Failure(STORE, f"it can't see the run in {self._store}: {fix}")
+            return Failure(STORE_FAILED, f"it can't see the run in {self._store}: {fix}")
         try:
             return getattr(self._merger, method)(*args)
         except MergerFailed as error:

@@ -20,8 +20,10 @@ from msgspec import Struct
 from atoll.common.store.log.chain import Chain, Saved, Stored
 from atoll.tensors.settings import Codec, MergeSettings
 
-STORE, FULL, NOT_FINITE = "disk", "disk_full", "not_finite"
-"""The codes of a `Failure`: the store failed, the disk is full, or the result isn't finite."""
+# The codes of a `Failure`.
+STORE_FAILED = "disk"
+DISK_IS_FULL = "disk_full"
+NOT_FINITE = "not_finite"
 
 
 class MergerSetup(Struct, frozen=True):
@@ -109,7 +111,7 @@ class MergeOrder(Struct, frozen=True):
 
 
 class Failure(Struct, frozen=True):
-    """Why a merger's call failed. `code` is `STORE`, `FULL` or `NOT_FINITE`."""
+    """Why a merger's call failed. `code` is `STORE_FAILED`, `DISK_IS_FULL` or `NOT_FINITE`."""
 
     code: str
     sentence: str
@@ -119,13 +121,13 @@ class MergerCalls(Protocol):
     """The calls that the syncer makes to a merger. Several may be in progress at once."""
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
-        """Compare the tiles that have arrived with the `digests` in the upload's commit. In a
-        bucket, first read the tiles from `files`.
+        """Compare the tiles that have arrived with the `digests` that their sender has stated. In
+        a bucket, first read the tiles from `files`.
         """
 
     def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
         """Compute the norms and inner products of the complete uploads with these numbers. To save
-        time, the products use only one of `SAMPLES` equal parts of each tile: the one with the
+        time, the products use only one of each tile's `tiles.SAMPLES` equal parts: the one with the
         index `sample`. If that is None, they use all values.
         """
 

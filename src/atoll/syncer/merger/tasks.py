@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from atoll.common.store import DiskFull, StoreError
 from atoll.syncer.merger import MergerFailed
-from atoll.syncer.merger.orders import FULL, NOT_FINITE, STORE
+from atoll.syncer.merger.orders import DISK_IS_FULL, NOT_FINITE, STORE_FAILED
 from atoll.tensors.merge import MergeError
 
 T = TypeVar("T")
@@ -35,4 +35,6 @@ def as_merger_failed() -> Iterator[None]:
     except MergeError as error:
         raise MergerFailed(NOT_FINITE, str(error)) from error
     except StoreError as error:
-        raise MergerFailed(FULL if isinstance(error, DiskFull) else STORE, str(error)) from error
+        raise MergerFailed(
+            DISK_IS_FULL if isinstance(error, DiskFull) else STORE_FAILED, str(error)
+        ) from error

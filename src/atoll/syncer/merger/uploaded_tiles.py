@@ -27,7 +27,7 @@ from atoll.common.store.log.chain import tile_digest
 from atoll.common.store.log.values import TileWriter
 from atoll.deleting import delete_stored
 from atoll.syncer.merger import MergerFailed
-from atoll.syncer.merger.orders import STORE, Checked, MergerSetup, UploadId
+from atoll.syncer.merger.orders import STORE_FAILED, Checked, MergerSetup, UploadId
 from atoll.syncer.merger.tasks import as_merger_failed, parallel_map
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.fastest import FASTEST
@@ -193,7 +193,9 @@ class UploadedTiles:
             saved = state.writer.finish(self._merger_number)
         # Version 0 is already in the store, so its damaged tiles can't be replaced one by one.
         if any(digests[number] != digest for number, digest in saved.tiles.items()):
-            raise MergerFailed(STORE, "version 0 was damaged on its way, and has to be sent again")
+            raise MergerFailed(
+                STORE_FAILED, "version 0 was damaged on its way, and has to be sent again"
+            )
         return Checked(saved=saved)
 
     def _fetch_from_bucket(self, upload: UploadId, tile: Tile, name: str, digest: str) -> None:

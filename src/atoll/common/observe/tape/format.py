@@ -21,7 +21,7 @@ from typing import Literal
 
 import msgspec
 
-from atoll.common.protocol.constants import FORMAT
+from atoll.common.protocol.file_format import FORMAT
 from atoll.core.settings import ProtocolSettings, RunSettings
 
 HEADER, STATE, ENTRY, END = range(1, 5)

@@ -29,7 +29,7 @@ from atoll.common.observe.tape.format import (
     frame,
     tape_files,
 )
-from atoll.common.protocol.constants import FORMAT, Formatted, written_by_other
+from atoll.common.protocol.file_format import FORMAT, Formatted, written_by_other
 from atoll.common.protocol.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]

@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from atoll.common.protocol.constants import (
+from atoll.common.protocol.file_format import (
     EXPORTED_BY,
     FORMAT,
     OLDEST_FORMAT,
     Formatted,
-    other_format,
+    why_format_is_refused,
 )
 from atoll.common.store.log import LogDamaged, OtherVersion
 from atoll.common.store.log.chain import Stored
@@ -191,7 +191,7 @@ def unseal(name: str, body: bytes) -> tuple[str, bytes]:
     text = body[DIGEST_LENGTH + 1 : -1]  # each of the two ends with a newline
     if hashlib.sha256(text).hexdigest() != digest or len(body) != DIGEST_LENGTH + len(text) + 2:
         raise LogDamaged(name, "its content doesn't match its digest")
-    why_unreadable = other_format(msgspec.json.decode(text, type=Formatted).format)
+    why_unreadable = why_format_is_refused(msgspec.json.decode(text, type=Formatted).format)
     if why_unreadable:
         raise OtherVersion(name, why_unreadable)
     return digest, text

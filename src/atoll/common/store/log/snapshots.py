@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from atoll.common.protocol.constants import FORMAT
+from atoll.common.protocol.file_format import FORMAT
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log.chain import Chain
 from atoll.common.store.log.entries import Usage, decoded, seal, unseal
