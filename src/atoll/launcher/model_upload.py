@@ -49,56 +49,70 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
     It is safe to repeat. `invite` must have an operator's rights. Raises LinkError or
     SettingsError.
     """
-    note, endpoint = read_note(model), endpoint_of(invite)
-    earlier_layout = Layout.from_dict(note.layout)
+    earlier_run, endpoint = read_note(model), endpoint_of(invite)
+    earlier_layout = Layout.from_dict(earlier_run.layout)  # its tensors, fragments and tiles
     with ExitStack() as stack:
-        tensors = open_tensors(model, note, stack)
+        slices = open_tensors(model, earlier_run, stack)
         syncer = stack.enter_context(closing(FirstContact(endpoint, time.monotonic() + CONTACT_S)))
-        # The new run's settings may divide the model into different fragments and tiles.
-        terms = syncer.terms().for_model(earlier_layout.numel)
-        layout = Layout.from_specs(
-            earlier_layout.tensors, terms.protocol.P, earlier_layout.frozen_digests
-        )
-        layout = syncer.agree(replace(layout, tile_numel=terms.tile_numel))
-        syncer.send_model_files(note.files)  # so that a site with another tokenizer is refused
+        layout = _agree_on_layout(syncer, earlier_layout)
+        syncer.send_model_files(earlier_run.files)  # so a site with another tokenizer is refused
 
         transport = stack.enter_context(closing(transport_for(endpoint)))
         stack.callback(transport.stop, CLOSE_S)
         connection = stack.enter_context(closing(transport.connect()))
         for fragment, tiles in enumerate(layout.tiles):
             yield fragment / layout.num_fragments
-            upload = TileUpload(layout, fragment, None, partial(_tile_file, tensors, tiles))
+            encode = partial(_encode_tile, slices, tiles)
+            # An upload without a pseudo-gradient holds initial weights.
+            upload = TileUpload(layout, fragment, pseudo_gradient=None, file=encode)
             _upload(transport, connection, upload)
+
+
+def _agree_on_layout(syncer: FirstContact, earlier_layout: Layout) -> Layout:
+    """Divide the model into the fragments and tiles that the new run's settings ask for, and tell
+    the syncer. Returns the run's layout.
+    """
+    run_settings = syncer.terms().for_model(earlier_layout.numel)
+    layout = Layout.from_specs(
+        earlier_layout.tensors,
+        num_fragments=run_settings.protocol.P,
+        frozen_digests=earlier_layout.frozen_digests,
+    )
+    return syncer.agree(replace(layout, tile_numel=run_settings.tile_numel))
 
 
 def _upload(transport: Transport, connection: Connection, upload: TileUpload) -> None:
     """Upload one fragment. Retries after a broken connection or a restart of the syncer."""
-    transport.up.note_progress()
+    transport.up.note_progress()  # start the clock for `CONTACT_S`
     while True:
         try:
+            # `again` first asks which tiles are missing. Even on our first try, the syncer may have
+            # some from an earlier `atoll up`.
             transport.upload(connection, upload, wanted=lambda: True, again=True)
             return
         except LinkError as error:
-            if not error.retryable or time.monotonic() > transport.up.moved_s + CONTACT_S:
+            last_progress_at_s = transport.up.moved_s
+            if not error.retryable or time.monotonic() > last_progress_at_s + CONTACT_S:
                 raise
         time.sleep(RETRY_S)
 
 
-def _tile_file(tensors: dict[str, Any], tiles: tuple[Tile, ...], number: int) -> Body:
+def _encode_tile(slices: dict[str, Any], tiles: tuple[Tile, ...], number: int) -> Body:
     """Encode the tile with this number for uploading, without loss."""
-    return TileFile.exact(tile_values(tensors, tiles[number])).body
+    return TileFile.exact(tile_values(slices, tiles[number])).body
 
 
 def tile_values(slices: dict[str, Any], tile: Tile) -> torch.Tensor:
     """Read one tile's values into a flat tensor.
 
-    `slices` maps each tensor's name in the run to its safetensors slice. A tile consists of
-    *spans*, each of which is a range of values from one tensor.
+    `slices` maps each tensor's name in the run to its safetensors slice, which reads rows from
+    disk when it is indexed. A tile consists of *spans*, each a range of values from one tensor.
     """
     values = torch.zeros(tile.size)
     for span in tile.spans:
-        tensor = slices[span.piece.name]
+        name, row_numel = span.piece.name, span.piece.row_numel  # of the span's tensor
+        tensor = slices[name]
         rows = tensor[span.rows] if tensor.get_shape() else tensor[...]  # a scalar has no rows
-        skipped = span.in_tensor.start % span.piece.row_numel  # a huge row may span several tiles
+        skipped = span.in_tensor.start % row_numel  # a huge row may span several tiles
         values[span.in_tile] = rows.reshape(-1)[skipped : skipped + span.numel]
     return values

@@ -9,8 +9,15 @@ pseudo-gradient has all of the learner's *work*: what training has changed since
 version (the *base*). Work is *open* until it is in a pseudo-gradient. A learner that is leaving has
 no next round, so it cuts without being called (`last_cut.py`).
 
-A `Holding` is the learner's state for one fragment. Rounds are numbered from 1, so a `call` of 0
-means none. Versions are numbered from 0, so -1 means none.
+A `Holding` is the learner's state for one fragment. Its `ledger` says which work is merged, and
+which pseudo-gradients are `outstanding`: cut, but not yet known to be installed or dropped. Its
+`call` is the round to answer (counted from 1), `LAST_CUT` for a cut without a call, or 0 for none.
+It also has these versions, which are counted from 0, with -1 for none:
+
+    `latest`      the newest one that the syncer has announced
+    `fetched`     the newest one that is downloaded
+    `next_base`   the one that will be installed after the next boundary
+    `merged_in`   the one with the learner's last merged pseudo-gradient, number `merged_number`
 """
 
 from __future__ import annotations
@@ -49,18 +56,20 @@ class LearnerCuts:
         state, holding = self.state, self.state.holdings[news.fragment]
         if not news.call or news.call < holding.last_call:
             return  # there is no call, or it is older than one that was already seen
-        if state.phase == LEAVING and not state.run.must_stop:
+        was_told_to_stop = state.run.must_stop
+        if state.phase == LEAVING and not was_told_to_stop:
             return  # it leaves a run that goes on, so it cuts without being called
         holding.last_call = news.call
-        holding.latest_at_call = news.version
-        state.tau = news.tau
+        holding.latest_at_call = news.version  # so `last_cut.py` can see if a merge has followed
+        state.tau = news.tau  # how many steps the round may take, from the call to the install
         if state.has_stopped and holding.ledger.sent_step == state.steps:
             return  # an earlier pseudo-gradient has all of the learner's work
         # The same call may come several times. It is answered once, or again if that
         # pseudo-gradient was refused. A cut that is ordered but not taken yet answers the newest
         # call.
         is_answered = any(each.call == news.call for each in holding.ledger.outstanding)
-        if holding.cut is not None or not is_answered:
+        is_cut_ordered = holding.cut is not None
+        if is_cut_ordered or not is_answered:
             if not holding.call:
                 holding.called_s = self.state.now_s
             holding.call = news.call
@@ -69,14 +78,14 @@ class LearnerCuts:
         """Answer calls as fast as uploads allow, the fragment with the most unsent work first.
 
         A learner on a slow link can't answer every call. If it answered in order, some fragments
-        might never get a turn: calls repeat every H steps, so uploads could fall into the same
-        rhythm and always pick the same fragments. Ties go to the earliest call. That way all
+        might never get a turn: calls repeat at a regular interval, so uploads could fall into the
+        same rhythm and always pick the same fragments. Ties go to the earliest call. That way all
         learners answer in the same order, and a round that needs all of them closes a step earlier.
         """
         if self.state.phase == JOINING:
             return
         waiting = [holding for holding in self.state.holdings if self.can_cut(holding)]
-        if self.state.phase == LEAVING:
+        if self.state.phase == LEAVING:  # a last cut may have to wait for an earlier one's merge
             waiting = [
                 holding for holding in waiting if not last_cut.must_wait(holding, self.state)
             ]
@@ -85,15 +94,17 @@ class LearnerCuts:
         )
         num_queued = self.num_ordered() + len(self.state.transfers)
         for holding in waiting[: max(0, MAX_QUEUED_UPLOADS - num_queued)]:
-            holding.cut = PseudoGradientId(
-                self.state.name, self.state.incarnation, self.state.next_number
-            )
-            holding.cut_coding = self.state.coding
-            self.state.next_number += 1
-            reason = Reason(
-                "leaving" if holding.call == LAST_CUT else "called", f"round {holding.call}"
-            )
-            self._out.add(fx.CutOrder(holding.number, holding.cut, reason, holding.cut_coding))
+            self._order_cut(holding)
+
+    def _order_cut(self, holding: Holding) -> None:
+        """Number the fragment's next pseudo-gradient, and tell the loop to cut it."""
+        state = self.state
+        holding.cut = PseudoGradientId(state.name, state.incarnation, state.next_number)
+        holding.cut_coding = state.coding  # how it will be compressed
+        state.next_number += 1
+        code = "leaving" if holding.call == LAST_CUT else "called"
+        reason = Reason(code, f"round {holding.call}")
+        self._out.add(fx.CutOrder(holding.number, holding.cut, reason, holding.cut_coding))
 
     def num_ordered(self) -> int:
         """How many cuts are ordered, but not taken yet."""
@@ -113,29 +124,36 @@ class LearnerCuts:
             # Some of the work is merged into a version that won't be installed by the next
             # boundary. A cut would include that work again, and the syncer would refuse it.
             return False
-        # Don't cut what the syncer would refuse as too late. It repeats the call after each
-        # refusal, so such pseudo-gradients would fill the uplink.
+        # The syncer repeats the call after each refusal, so cuts that are too late would fill the
+        # uplink.
+        return not self._would_be_too_late(holding)
+
+    def _would_be_too_late(self, holding: Holding) -> bool:
+        """Whether the syncer would refuse the next cut because of its base. There are two rules."""
         base = self._base_of_next_cut(holding)
         staleness = holding.latest - base
         num_unmerged_steps = self.state.steps - holding.ledger.origin_step
-        is_too_old = self.settings.is_too_old(
+        has_too_many_steps_on_old_base = self.settings.is_too_old(
             staleness, num_unmerged_steps, self.state.run.sync_interval
         )
-        return not is_too_old and not is_too_stale(holding, base, self.settings)
+        # The second rule only counts versions: the base is more than `max_staleness` behind.
+        return has_too_many_steps_on_old_base or is_too_stale(holding, base, self.settings)
 
     def _base_of_next_cut(self, holding: Holding) -> int:
         """The version that the next pseudo-gradient names as its base.
 
-        That is usually the version that is installed after the next boundary. But say that the
-        install of version 4 is ordered, the step takes a minute, and by then the syncer is at
-        version 9. It would refuse work on top of version 4 as stale, and the same would happen
-        after every step. An install that carries the work only swaps the version underneath it. So
-        if version 9 is downloaded and will be installed that way, version 9 is named.
+        That is usually `next_base`. But say that the install of version 4 is ordered, the step
+        takes a minute, and by then the syncer is at version 9. It would refuse work on top of
+        version 4 as stale, and the same would happen after every step.
+
+        An install that *carries* the work swaps the version underneath it, and leaves the work
+        unchanged. So if version 9 is downloaded and will be installed that way, it is named.
         """
         if holding.fetched <= holding.next_base:
             return holding.next_base
-        order = install_rule.order_for(holding, self.state, self.settings)
-        return holding.fetched if order.reason.code == install_rule.CARRIED else holding.next_base
+        planned_install = install_rule.order_for(holding, self.state, self.settings)
+        will_carry_work = planned_install.reason.code == install_rule.CARRIED
+        return holding.fetched if will_carry_work else holding.next_base
 
     def on_cut_taken(self, holding: Holding, id: PseudoGradientId) -> None:
         """The loop has copied a fragment: record the pseudo-gradient, and queue its upload."""
@@ -151,6 +169,7 @@ class LearnerCuts:
             if state.phase != TRAINING or state.has_stopped:  # there is no next step
                 holding.call = 0
             return
+        # `install_rule.py` needs this to tell whether this work was already cut, and refused.
         holding.last_cut_origin = ledger.origin
         ledger.add(
             id,

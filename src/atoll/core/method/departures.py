@@ -14,8 +14,10 @@ log, with a code that says what becomes of the learner's uploaded work:
     another process joins under its name         `members.py`       REPLACED
 
 With LOST and REPLACED, work that still waits for a merge is dropped, and the member is removed at
-once. With LEFT, that work may still be merged. The member stays in the roster until then
-(`release_settled`), and keeps its data for at most `max_away_s` (`check_timeouts`).
+once. With LEFT, that work may still be merged. Until then the member stays in the *roster* (the
+table of members) in the state LEFT, and `release_settled` then removes it. It keeps its data for at
+most `max_away_s` (`check_timeouts`). `roster.present` and `roster.everybody` skip such members, but
+include those that are AWAY: disconnected or silent.
 
 The *workload* hands out the training data, and decides which sites are expected back
 (`workload/absences.py`). A *guest* is a learner that the run doesn't trust.
@@ -62,14 +64,16 @@ class Departures:
         why = member.report.leaving
         if member.name in self.state.guests:  # quote it, or it could pose as Atoll's own advice
             why = 'the guest wrote "{}"'.format(why[:LONGEST_QUOTE].replace('"', "'"))
-        self.depart(member, LEFT, why, self.state.now_s, missing_why=why)
+        self.depart(member, LEFT, why, since_s=self.state.now_s, missing_why=why)
         if member.report.is_done:  # its loop has ended by itself, and wasn't interrupted
+            # For each fragment, the step up to which the learner has sent its work.
             sent_steps = [unmerged.sent_step(member, fragment) for fragment in self.state.fragments]
             num_unsent_steps = max(0, member.step - min(sent_steps))
             self._workload.on_loop_end(member, num_unsent_steps, self.out)
         self.start_timeout(member, self.state.now_s)
         staying = [other.name for other in self.state.roster.everybody()]
-        if not self.state.has_trusted(staying):  # there won't be another round
+        if not self.state.has_trusted(staying):
+            # Guests alone can't make another round due, so merge the departed learners' work now.
             self._rounds.merge_work_of(self.state.roster.names(LEFT))
         self.release_settled()
 
@@ -91,7 +95,7 @@ class Departures:
             self.out.refuse(name, "still_here", text)
             return
         if member is not None:
-            self.depart(member, LOST, RETIRED, member.gone_since_s, missing_why=RETIRED)
+            self.depart(member, LOST, why=RETIRED, since_s=member.gone_since_s, missing_why=RETIRED)
         self._workload.on_command(event, was_member=member is not None, out=self.out)
 
     def gave_up(self, event: ev.GaveUp) -> None:
@@ -100,7 +104,7 @@ class Departures:
         if state.phase in (ENDED, SUSPENDED):
             return
         if member is not None:
-            self.depart(member, LOST, GAVE_UP, state.now_s, missing_why=GAVE_UP)
+            self.depart(member, LOST, why=GAVE_UP, since_s=state.now_s, missing_why=GAVE_UP)
         self._workload.on_command(event, was_member=member is not None, out=self.out)
 
     def end_absent_life(self, member: Member, why: str) -> None:
@@ -110,8 +114,9 @@ class Departures:
         is being reclaimed, the work that has arrived is still merged.
         """
         code = LEFT if member.has_stopped else LOST
-        member.report = replace(member.report, is_done=False)  # it hasn't said that it is done
-        self.depart(member, code, why, member.gone_since_s, missing_why=LOST_LINK)
+        # Without a goodbye, its loop doesn't count as done, whatever its last report says.
+        member.report = replace(member.report, is_done=False)
+        self.depart(member, code, why, since_s=member.gone_since_s, missing_why=LOST_LINK)
         if code == LEFT:
             self.start_timeout(member, self.state.now_s)
             self.release_settled()
@@ -127,7 +132,7 @@ class Departures:
         """
         reason = self.clean_up_life(member, code, why)
         if code == LOST:
-            self.out.add(fx.Close(member.name, member.process, reason))
+            self.out.add(fx.Close(member.name, member.process, reason))  # close its connection
         fields = {
             "learner": member.name,
             "incarnation": str(member.incarnation),
@@ -138,16 +143,18 @@ class Departures:
         fields |= self._workload.on_departure(
             member, has_left=code == LEFT, why=missing_why, since_s=since_s, out=self.out
         )
+        # This updates the roster at once, without waiting until the record is on disk.
         self.out.record("departed", fields, reason, wait=False)
-        if code == LEFT:
+        if code == LEFT:  # tell the workload how much of its work may still be merged
             self._rounds.count_unmerged(member)
-        self._rounds.recount()
+        self._rounds.recount()  # the open rounds stop waiting for it, so some may be over
         self._rounds.close_and_call()
 
     def clean_up_life(self, member: Member, code: str, why: str) -> Reason:
-        """Log that a life ends, and drop its waiting work unless it `LEFT`. Returns the reason.
+        """The part of `depart` that also applies to a life that is REPLACED.
 
-        The caller changes the roster, by applying a record.
+        Drops the learner's waiting work unless it LEFT, and returns the reason for the log. It
+        doesn't change the roster: the caller's record does that.
         """
         name, incarnation = member.name, member.incarnation
         reason = Reason(code, f"{name} {WORDS_FOR_END[code]}: {why}")
@@ -162,6 +169,7 @@ class Departures:
         """Record which data is now merged, and forget departed learners with no waiting work."""
         state = self.state
         for member in state.roster.members.values():
+            # Merges that are ordered, but not on disk yet, don't count.
             self._workload.finish_data(member, with_ordered=False, out=self.out)
         for name in state.roster.names(LEFT):
             if not any(fragment.pseudo_gradients_of(name) for fragment in state.fragments):
@@ -174,6 +182,7 @@ class Departures:
         """Have `check_timeouts` look at this member `max_away_s` after `since_s`."""
         member.gone_since_s = since_s
         end_s = member.gone_since_s + self.run.max_away_s
+        # `life_ends` is a heap, with the earliest timeout first.
         heapq.heappush(self.state.life_ends, (end_s, member.incarnation, member.name))
 
     def check_timeouts(self) -> None:
@@ -188,7 +197,7 @@ class Departures:
             _, incarnation, name = heapq.heappop(state.life_ends)
             member = state.roster.members.get(name)
             if member is None or member.incarnation != incarnation:
-                continue
+                continue  # that life is already over
             if state.now_s < member.gone_since_s + max_away_s:
                 continue  # it came back and went away again, so it has a later heap entry
             if member.state == LEFT:

@@ -92,6 +92,11 @@ class Initialisers:
             state.helpers = helpers
             self.out.notify(member.name for member in others)
 
+    def stop_asking(self) -> None:
+        """Cancel the initialiser's deadline and dismiss its helpers, when a new phase begins."""
+        self.state.initialise_at_s = NEVER
+        self.state.helpers = []
+
     def release(self) -> None:
         """Stop asking the current initialiser for version 0. `ask` then chooses another."""
         self.out.notify([self.state.initialiser])

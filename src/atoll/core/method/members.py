@@ -13,7 +13,8 @@ once that record is on disk. `departures.py` ends lives.
     b is back after an hour      it learns that its life is over, and asks for a new one
 
 A *guest* is a learner that the run doesn't trust. The *workload* (`core/workload/`) knows the run's
-length, and hands out the training data.
+length, and hands out the training data. The *roster* is the table of members. `Rounds` collects
+their work, so `presence_changed` has to tell it whenever somebody comes or goes.
 """
 
 from __future__ import annotations
@@ -50,12 +51,13 @@ class Members:
 
     # ------------------------------------------------------------ joining
 
-    def listed(self, event: ev.SitesListed) -> None:
+    def on_sites_listed(self, event: ev.SitesListed) -> None:
         """Record which sites `atoll up` is starting, and resume the run if it is suspended."""
+        # The command names no single site, so there is no member whose life it has ended.
         self._workload.on_command(event, was_member=False, out=self.out)
         self._phases.resume(may_have_ended=event.continues)
 
-    def invited(self, event: ev.Invited) -> None:
+    def on_invited(self, event: ev.Invited) -> None:
         """Record whether a learner is a guest (untrusted). That can change with a new invite."""
         self.state.invited(event)
         member = self.state.roster.present(event.learner)
@@ -71,7 +73,7 @@ class Members:
         if old is not None and old.incarnation < incarnation:
             self._replace(old, process)
         length_before = self._workload.length()
-        self.out.apply(record.kind, fields)  # the journal adds the member to the roster
+        self.out.apply(record.kind, fields)  # this adds the member to the roster
         member = state.roster.current(name, incarnation)
         if member is None:  # a newer life has already begun under this name
             reason = Reason(REPLACED, f"a newer process has joined as {name}")
@@ -82,8 +84,9 @@ class Members:
         # The user may start a site of a finished run again, with more epochs in its config.
         if state.phase == ENDED and self._workload.length() > length_before:
             self._phases.reopen(f"{name}'s config has become longer")
-        for warned, warning in self._workload.on_join(member, self.out).items():
-            state.roster.members[warned].warning = warning
+        warnings_by_site = self._workload.on_join(member, self.out)
+        for site, warning in warnings_by_site.items():
+            state.roster.members[site].warning = warning
         if state.phase == SUSPENDED:  # the run was suspended while the record was being written
             self._stopper.stop_for_suspension()
 
@@ -93,9 +96,9 @@ class Members:
             # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
             # which could close every round early by leaving and rejoining.
             self._rounds.merge_work_of([old.name])
-            # Its data counts as trained, although those merges are only ordered so far.
+            # Its data counts as trained, although those merges aren't on disk yet.
             self._workload.finish_data(old, with_ordered=True, out=self.out)
-        self.state.name_claimants.pop(old.name, None)
+        self.state.name_claimants.pop(old.name, None)  # no process is waiting for the name now
         reason = self._departures.clean_up_life(
             old, REPLACED, f"process {process} joined under its name"
         )
@@ -103,7 +106,7 @@ class Members:
         self.out.add(fx.Close(old.name, old.process, reason))
 
     def confirm_join(self, member: Member) -> None:
-        """Tell a process that it has joined. It may have been told before."""
+        """Tell a process that it has joined. If it has asked before, it may be back from away."""
         member.heard_s = self.state.now_s
         self.out.notify([member.name])
         if self.came_back(member):
@@ -113,28 +116,32 @@ class Members:
     # ------------------------------------------------------------ live and away
 
     def came_back(self, member: Member) -> bool:
-        """Note that an absent learner is reporting again. Returns whether it had been away.
+        """If this learner is away, mark it as live again and return True.
 
-        The caller notifies `Rounds` after it has stored the learner's new counts.
+        The caller then has to call `Rounds.presence_changed`, after storing the learner's report.
         """
         if member.state != AWAY:
             return False
-        if member.was_away:
+        if member.was_away:  # only log a return if it has really been away in this life
             self.out.note("back", f"{member.name} is back")
         if not self.state.roster.is_anybody_here:
-            # All members were away, so the fault may have been the syncer's. Extend their
-            # deadlines by the length of that outage.
             self._workload.on_reconnect()
-            members = self.state.roster.members.values()
-            outage_s = self.state.now_s - max(other.gone_since_s for other in members)
-            for other in members:
-                if other.state == AWAY:
-                    self._departures.start_timeout(other, other.gone_since_s + outage_s)
+            self._extend_timeouts_by_outage()
         self.state.roster.connect(member, self.state.now_s, self.settings)
         return True
 
+    def _extend_timeouts_by_outage(self) -> None:
+        """Don't count the time in which all members were away: it may be the syncer's fault."""
+        members = self.state.roster.members.values()
+        outage_s = self.state.now_s - max(member.gone_since_s for member in members)
+        for member in members:
+            if member.state == AWAY:
+                self._departures.start_timeout(member, since_s=member.gone_since_s + outage_s)
+
     def went_away(self, member: Member, why: str) -> None:
-        """Handle a learner that is disconnected or silent. It remains a member for `max_away_s`."""
+        """Handle a learner that the roster has just marked as away, because it is disconnected or
+        silent. It remains a member for `max_away_s`.
+        """
         member.was_away = True
         self._departures.start_timeout(member, self.state.now_s)
         text = f"away ({why}); holding its place for {self.run.max_away_s:g} s"
@@ -146,20 +153,20 @@ class Members:
         member = self.state.roster.present(event.learner)
         if member is None or member.process != event.process:
             return
-        was_away = member.state == AWAY
+        is_already_away = member.state == AWAY
         self.state.roster.disconnect(member)
-        if not was_away:
+        if not is_already_away:
             self.went_away(member, event.why)
             self._rounds.close_and_call()
 
     def restarted(self) -> None:
         """After a syncer restart, mark all members as away, each with the full `max_away_s`."""
-        self.state.life_ends.clear()
+        self.state.life_ends.clear()  # cancel all timeouts; they are started again below
         self.state.joining_processes.clear()  # those processes will ask again
         for member in self.state.roster.members.values():
             # A life's age limits how many steps it may claim. We don't know how long the syncer was
             # down, so make it infinitely old.
-            member.life_began_s = -NEVER
+            member.life_began_s = -NEVER  # minus infinity
             if member.state != LEFT:
                 self.state.roster.disconnect(member)
             member.was_away = True

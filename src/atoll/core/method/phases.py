@@ -14,19 +14,19 @@ lost at its very end. An ended run does so if its length is raised.
 afterwards, so a restart can't take the run back to an earlier phase than the one they know. The
 exception is `reopen`.
 
-Several methods sound alike:
+**A run begins to end when `state.stop` is set**, by `stop` or because the workload says so. Its
+`cause` is "stopped" if the user has asked for it, and "trained" if there is nothing left to train.
+The other causes are problems with the sites. `advance` collects the last work, and `_end` then
+decides between ended, suspended and training again.
 
-    `stop`     sets `state.stop`, the reason for ending. `advance` then begins to end the run
-    `_end`     decides the outcome, once there is nothing more to merge
-    `resume`   the user has started the sites again. Leads to `reopen` if the run may continue
-    `reopen`   goes back to training
+**`reopen` goes back to training.** It is called by `_end`, by `resume` when the user starts the
+sites again, and when the run's length (its *budget*) is raised.
 
 The *workload* (`core/workload/`) knows how long the run has to train, and judges its outcome.
 """
 
 from __future__ import annotations
 
-from atoll.core.events import NEVER
 from atoll.core.method.initialisers import Initialisers
 from atoll.core.method.last_rounds import LastRounds
 from atoll.core.method.rounds import Rounds
@@ -53,6 +53,7 @@ class Phases:
         self._rounds = rounds
         self._last_rounds = LastRounds(rounds)
         self.initialisers = Initialisers(rounds)
+        """Chooses the *initialiser*: the learner that sends its weights as version 0."""
 
     def advance(self) -> None:
         """Start the next phase, or ask for version 0, if it is time. Called after every event."""
@@ -69,7 +70,8 @@ class Phases:
             self._propose(FINISHING, state.stop.why, cause=state.stop.cause)
         elif state.phase == FINISHING:
             self._last_rounds.collect_last_work()
-            if all(fragment.final for fragment in state.fragments):
+            has_last_versions = all(fragment.final for fragment in state.fragments)
+            if has_last_versions:
                 self._end()
         elif state.phase == SUSPENDED and state.stop is not None and state.stop.cause == "stopped":
             self._end()  # the user has stopped a suspended run for good
@@ -102,7 +104,7 @@ class Phases:
         # Only train again if the previous such attempt got something merged, or it would never end.
         has_progressed = state.merged_length > state.merged_length_at_retry
         ending = self._workload.judge(state.stop, may_retry=has_progressed)
-        if ending is None:
+        if ending is None:  # the workload wants to retry
             state.merged_length_at_retry = state.merged_length
             self.reopen("work was lost at the end of the run, so the sites make up for it")
             return
@@ -119,14 +121,13 @@ class Phases:
         code = phase if wait else "reopened"  # only `reopen` doesn't wait
         self.out.record("phase", fields | facts, Reason(code, why), wait)
 
-    def entered(self) -> None:
-        """Start the phase whose record is now on disk, and notify the learners."""
+    def on_phase_saved(self) -> None:
+        """Start the phase whose record is now on disk and applied, and notify the learners."""
         state = self.state
         text = f"ending the run: {state.why}" if state.phase == FINISHING else state.why
         self.out.note(state.phase, text)
         self.out.notify(state.roster.members)
-        state.initialise_at_s = NEVER  # nobody is asked for version 0 any more
-        state.helpers = []
+        self.initialisers.stop_asking()
         if state.phase == TRAINING and any(member.step for member in state.roster.live()):
             self._rounds.call_due()  # fragments have become due while version 0 was on its way
         if state.phase == FINISHING:
@@ -139,7 +140,8 @@ class Phases:
         for another reason might be continued afterwards.
         """
         if self.state.phase != ENDED and (self.state.stop is None or stop.cause == "stopped"):
-            self.state.stop, self.state.is_resumed = stop, False
+            self.state.stop = stop
+            self.state.is_resumed = False  # cancel a `resume` that hasn't taken effect yet
 
     def resume(self, may_have_ended: bool = False) -> None:
         """Continue a suspended run, because the user has started its sites again.
@@ -154,6 +156,7 @@ class Phases:
             # The run is suspended or about to be, and not because the user has stopped it. But a
             # run that is finishing because its data is trained should just finish.
             is_completing = state.stop.cause == "trained" and state.phase != SUSPENDED
+            # If another phase is being written, this flag lets `advance` reopen the run later.
             state.is_resumed = not is_completing
             self._reopen_if_resumed()
 
@@ -182,15 +185,19 @@ class Phases:
         state.initialiser = ""
         state.restarted_s = state.now_s
         if state.phase in (FINISHING, ENDED) and state.stop is None:
-            # The logs of Atoll 0.6 have neither the cause nor the outcome, so reconstruct them.
-            state.stop = Stop("stopped", state.why)
-            if state.phase == ENDED:
-                ending = self._workload.judge(state.stop, may_retry=False)
-                if ending is not None:
-                    state.outcome = ending.outcome
+            self._reconstruct_ending()
         has_length_setting = self.run.budget > 0
         is_longer = has_length_setting and self._workload.length() > state.length_at_phase_start
         if state.phase in (FINISHING, ENDED) and is_longer:
             new_budget = f"{self.run.budget:,} {self.run.unit}"
             self.reopen(f"the budget was raised to {new_budget}")
         state.finishing_s = state.now_s  # if the run is ending, the wait for sites begins anew
+
+    def _reconstruct_ending(self) -> None:
+        """Fill in why and how the run has ended. The logs of Atoll 0.6 record neither."""
+        state = self.state
+        state.stop = Stop("stopped", state.why)
+        if state.phase == ENDED:
+            ending = self._workload.judge(state.stop, may_retry=False)
+            if ending is not None:
+                state.outcome = ending.outcome

@@ -174,7 +174,7 @@ class SyncerCore:
                 self._merge_results.merge_failed(event)
                 self._release_settled()
             case ev.Invited():
-                self._members.invited(event)
+                self._members.on_invited(event)
             case ev.Disconnected():
                 self._members.disconnected(event)
             case ev.InitialStored():
@@ -188,7 +188,7 @@ class SyncerCore:
             case ev.Finished():
                 self._departures.finished(event)
             case ev.SitesListed():
-                self._members.listed(event)
+                self._members.on_sites_listed(event)
             case ev.GaveUp():
                 self._departures.gave_up(event)
             case ev.StopAsked():
@@ -247,7 +247,7 @@ class SyncerCore:
             return
         self._journal.apply(record.kind, record.fields)
         if record.kind == "phase":
-            self._phases.entered()
+            self._phases.on_phase_saved()
             if self.state.phase == SUSPENDED:
                 self._stopper.stop_for_suspension()
         elif record.kind == "retired":  # the user has removed a site

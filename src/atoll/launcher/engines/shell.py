@@ -6,8 +6,11 @@ Before the caller's code runs, `$run` and `$part` are set to the run's and the p
 Code and data travel on standard input, separated by a zero byte (`read_code.sh`). That way no
 secret shows in `ps`, and it doesn't matter which login shell the user has.
 
-The user may choose a `folder` for a part, such as `/data` on a larger disk. Then the part's files
-are in `/data/atoll-RUN-PART`, and `~/.atoll/RUN/PART` is a link to that folder.
+There are three ways to get the code's output:
+
+    `run`      as text, with a time limit
+    `read`     as bytes, with a size limit
+    `stream`   as a stream of bytes, without limits
 """
 
 from __future__ import annotations
@@ -20,18 +23,12 @@ from shlex import quote
 from tempfile import TemporaryFile
 from typing import IO
 
-from atoll.common.store.disk import write_whole
 from atoll.core.settings import SettingsError
-from atoll.deleting import PACKAGES, REMOTE_NAMES
-from atoll.launcher.atoll_package import own_package
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.engines.answers import Leftover, leftovers_in
 from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line
-from atoll.launcher.node.part import Part
-from atoll.launcher.node.start_files import files_to_start
+from atoll.launcher.engines.chosen_folders import ChosenFolders
 from atoll.launcher.node.tunnel import SSH
 from atoll.launcher.scripts import function_call, one_line
-from atoll.launcher.working_folder import pack_private
 
 BEGIN = "--- atoll ---"
 """Printed before our code runs. Earlier output is from the user's login scripts, and is dropped."""
@@ -47,10 +44,9 @@ class Shell:
 
     def __init__(self, login: str, run: str, folder: RunFolder) -> None:
         self.login = login
-        self._run = run
-        self._folder = folder
-        self._chosen_folders = folder.chosen_folders / f"at-{login}"
-        """A local folder with a file PART.folder for each part whose `folder` the user has set."""
+        self._run_name = run
+        self.chosen_folders = ChosenFolders(login, run, folder)
+        """The parts whose `~/.atoll/RUN/PART` is a link to a folder of the user's choice."""
         self.ssh_args: list[str] = []
         """The destination, as arguments for `ssh`; empty for this machine."""
         if login:
@@ -90,47 +86,34 @@ class Shell:
                 self._command, stdin=stdin, stdout=subprocess.PIPE, stderr=errors
             ) as process:
                 assert process.stdout is not None
-                has_begun = f"{BEGIN}\n".encode() in process.stdout  # this reads up to that line
+                # Consume the output up to and including the line `BEGIN`.
+                has_begun = any(line == f"{BEGIN}\n".encode() for line in process.stdout)
                 yield process.stdout
             errors.seek(0)
-            text = errors.read().decode(errors="replace")
-        self._raise_if_failed(process.returncode if has_begun else SSH_FAILED, "", text)
+            error_text = errors.read().decode(errors="replace")
+        exit_code = process.returncode if has_begun else SSH_FAILED
+        self._raise_if_failed(exit_code, output="", errors=error_text)
 
     @property
     def _command(self) -> list[str]:
-        # A login shell sets up the PATH as the user knows it.
+        """The command that starts Bash on the machine, and has it run the code on its input."""
         read_code = one_line("read_code.sh")
-        remote = [*SSH, *self.ssh_args, f"bash -lc {quote(read_code)}"]
-        return remote if self.ssh_args else ["bash", "-c", read_code]
+        if not self.ssh_args:
+            return ["bash", "-c", read_code]
+        # A login shell (-l) sets up the PATH as the user knows it.
+        return [*SSH, *self.ssh_args, f"bash -lc {quote(read_code)}"]
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
         """Everything to send on standard input: our preamble, the code, a zero byte, the data."""
-        select_part = function_call("folders.sh", "select_part", self._run, name)
-        lines = ["echo", f"echo {quote(BEGIN)}", select_part, *self._code_to_restore_links(), code]
+        select_part = function_call("folders.sh", "select_part", self._run_name, name)
+        lines = [
+            "echo",  # so that `BEGIN` starts a line, whatever the login scripts have printed
+            f"echo {quote(BEGIN)}",
+            select_part,  # sets `$run` and `$part`
+            *self.chosen_folders.code_to_restore_links(),
+            code,
+        ]
         return "\n".join(lines).encode() + b"\0" + data
-
-    def _code_to_restore_links(self) -> Iterator[str]:
-        """Code that restores the links to the parts for which the user has chosen a `folder`.
-
-        A rented machine may come back with an empty home folder, while that volume is intact.
-        """
-        for record in self._chosen_folders.glob("*.folder"):
-            candidates = self._candidate_folders(record.read_text(encoding="utf-8"), record.stem)
-            yield function_call(
-                "folders.sh", "restore_link", record.stem, self._stamp_pattern(), *candidates
-            )
-
-    def _stamp_pattern(self, *more_ids: str) -> str:
-        """A regular expression that recognizes this run's folders on the machine.
-
-        Each part's folder has a file `stamp`, whose text begins with the ID of its run.
-        """
-        return f"^({'|'.join([*self._folder.run_ids, *more_ids])})-"
-
-    def _candidate_folders(self, chosen: str, name: str) -> list[str]:
-        """A part's folder inside the user's chosen one, and a fallback if another run has it."""
-        home = f"{chosen.removeprefix('~/')}/atoll-{self._run}-{name}"
-        return [home, f"{home}-{self._folder.run_id}"]
 
     def _raise_if_failed(self, exit_code: int, output: str, errors: str) -> None:
         if exit_code == SSH_FAILED:
@@ -142,28 +125,3 @@ class Shell:
         if exit_code:
             why = last_line(errors or output) or f"a command has failed with code {exit_code}"
             raise EngineError(why, output + errors, exit_code)
-
-    def prepare(self, part: Part, work: bytes | None) -> None:
-        """Upload a part's files, and run its setup. `work` is the packed working folder."""
-        candidates = []
-        chosen = part.table.folder  # the part's `folder` in the run file; usually empty
-        if chosen:
-            self._chosen_folders.mkdir(parents=True, exist_ok=True)
-            write_whole(self._chosen_folders / f"{part.name}.folder", chosen)
-            candidates = self._candidate_folders(chosen, part.name)
-        files = files_to_start(part, work)
-        digest = ""
-        if part.brought:  # the part comes with a copy of Atoll, so the machine needs none
-            archive, digest = own_package()
-            files[f"{PACKAGES}/atoll.tgz"] = archive
-        pattern = self._stamp_pattern(part.run_id)
-        code = function_call(
-            "folders.sh", "prepare_part", part.run_id, pattern, digest, *candidates
-        )
-        self.run(code, part.name, pack_private(files), is_slow=True)
-
-    def remove(self, name: str) -> list[Leftover]:
-        """Delete what Atoll has made for a part, and return where other files are left."""
-        assert name, "without a name, this would move the whole run"
-        code = function_call("deleting.sh", "delete_part", REMOTE_NAMES)
-        return leftovers_in(self.read(code, name))

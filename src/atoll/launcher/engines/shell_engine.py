@@ -13,13 +13,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from shlex import join
 
+from atoll.deleting import PACKAGES, REMOTE_NAMES
+from atoll.launcher.atoll_package import own_package
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
-from atoll.launcher.engines.answers import Leftover, host_keys_in
+from atoll.launcher.engines.answers import Leftover, host_keys_in, leftovers_in
+from atoll.launcher.engines.chosen_folders import stamp_pattern
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.engines.shell import Shell
 from atoll.launcher.node.part import Part, SshTunnel
+from atoll.launcher.node.start_files import files_to_start
 from atoll.launcher.node.tunnel import (
     CONNECT_S,
     SSH,
@@ -27,6 +31,7 @@ from atoll.launcher.node.tunnel import (
     reverse_options,
 )
 from atoll.launcher.scripts import function_call
+from atoll.launcher.working_folder import pack_private
 
 
 class ShellEngine(Engine):
@@ -43,7 +48,25 @@ class ShellEngine(Engine):
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         for shell in self._shells:
-            shell.prepare(part, work)
+            self._prepare_machine(shell, part, work)
+
+    def _prepare_machine(self, shell: Shell, part: Part, work: bytes | None) -> None:
+        """Upload a part's files, and run its setup. `work` is the packed working folder."""
+        candidates = []  # where to put the files, if not in the home folder
+        chosen = part.table.folder  # the part's `folder` in the run file; usually empty
+        if chosen:
+            shell.chosen_folders.record(part.name, chosen)
+            candidates = shell.chosen_folders.candidates(part.name, chosen)
+        files = files_to_start(part, work)
+        atoll_digest = ""
+        if part.brought:  # the part comes with a copy of Atoll, so the machine needs none
+            archive, atoll_digest = own_package()
+            files[f"{PACKAGES}/atoll.tgz"] = archive
+        pattern = stamp_pattern([*self.folder.run_ids, part.run_id])
+        code = function_call(
+            "folders.sh", "prepare_part", part.run_id, pattern, atoll_digest, *candidates
+        )
+        shell.run(code, part.name, pack_private(files), is_slow=True)
 
     def probe(self, part: Part) -> None:
         """Test the connection to the syncer. Slurm tests from the login node, to skip the queue."""
@@ -79,7 +102,10 @@ class ShellEngine(Engine):
         return [PartFiles(shell, name) for shell in self._shells]
 
     def remove(self, name: str) -> list[Leftover]:
-        return [left for shell in self._shells for left in shell.remove(name)]
+        assert name, "without a name, this would move the whole run"
+        # `REMOTE_NAMES` matches Atoll's own files. The code lists the other files that are left.
+        code = function_call("deleting.sh", "delete_part", REMOTE_NAMES)
+        return [left for shell in self._shells for left in leftovers_in(shell.read(code, name))]
 
     def fetch_syncer_json(self) -> bytes | None:
         return self._first_shell.read(function_call("folders.sh", "print_part_json"), SYNCER)

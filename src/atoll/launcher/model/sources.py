@@ -15,6 +15,7 @@ A *snapshot* is a point in the log whose weights are kept for a while. The model
 each fragment has a chain.
 
 Reading never changes the run. The tensors themselves are read on demand, by `tensor_reader.py`.
+It uses a *follower*: a client that downloads versions of the model without taking part in training.
 The run keeps its model in fp32. Unless `fp32` is set, each tensor is cast to the dtype that it has
 at the site that described the model.
 """
@@ -72,6 +73,7 @@ def parameters_at(run_path: Path, snapshot: int | None = None, fp32: bool = Fals
     prefers_log = phase in (None, FINISHING, ENDED)
     blobs = run_log_at(run_path) if prefers_log else None  # None if we can't read the log here
     if blobs is not None:
+        # A phrase that tells the user how much training the model has had.
         phrase = training_in_model(status or load_history(blobs).status)
         return replace(from_store(invite, run_path, blobs, fp32), training_in_model=phrase)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
@@ -85,7 +87,7 @@ def from_syncer(invite: Invite, fp32: bool = False) -> Parameters:
     try:
         until_s = time.monotonic() + PATIENCE_S
         with closing(FirstContact(endpoint_of(invite.watch_only()), until_s)) as contact:
-            model_files = contact.model_files()
+            model_files = contact.model_files()  # such as its config and tokenizer
         follower = follow_run(invite, PATIENCE_S)
         reader = TensorReader(invite.run, follower, model_files, fp32, PATIENCE_S)
         return reader.parameters("syncer")
@@ -103,9 +105,9 @@ def from_store(invite: Invite, run_path: Path, blobs: Blobs, fp32: bool = False)
     """
     run_name = invite.run
     try:
-        found = stored_model(read_run(blobs))
-        num_stored = 0 if found is None else len(found.chains)
-        if found is None or num_stored < found.layout.num_fragments:
+        model = stored_model(read_run(blobs))
+        num_stored = 0 if model is None else len(model.chains)
+        if model is None or num_stored < model.layout.num_fragments:
             raise NotPublishedError(
                 f"run {run_name!r} has no complete model yet ({num_stored} fragments): a site "
                 "has to join first"
@@ -123,8 +125,9 @@ def snapshots_of(folder: RunFolder) -> dict[Kept, str]:
     run_name, retention = settings.run.run, settings.retention
     try:
         blobs, run_log = read_run_in(folder.place, run_name)
-        weight_file_stems = {file.rpartition(".")[0] for file in own_names(blobs, VERSIONS)}
-        # The log's newest snapshot lists all snapshots that are kept.
+        weight_files = own_names(blobs, folder=VERSIONS)
+        weight_file_stems = {file.rpartition(".")[0] for file in weight_files}
+        # The log's newest snapshot has a summary (`Kept`) of each snapshot that is kept.
         kept = () if run_log.snapshot is None else run_log.snapshot.kept
         readable = [each for each in kept if _has_model(blobs, each.entry, weight_file_stems)]
     except StoreError as error:
@@ -173,6 +176,7 @@ def from_snapshot(folder: RunFolder, number: int, fp32: bool = False) -> Paramet
 
 
 def _settings(folder: RunFolder) -> SyncerSettings:
+    """The settings in force, from the file `resolved`, which Atoll writes when the run starts."""
     if not folder.resolved.exists():
         raise NotPublishedError(
             f"no run has started in {folder.root}: start its syncer, or use another folder"

@@ -77,9 +77,11 @@ def after_attempt(
             why = f"the run is over, but then the command {attempt.ending}"
             return ExitReason(site.MISTAKE, explain(problems.ModelNotSaved(why), audience))
         # The script's loop has reached its own end, while other sites may still train.
+        # `ends_run` says that the run ends when all sites' loops have.
         case PartDone(ends_run=True) if has_succeeded:
             return ExitReason(0, "the command has finished. The run ends when all sites have")
         # The script has failed after its loop. A restart would train everything again.
+        # `is_certain` says that the loop's end wasn't merely inferred from the process exiting.
         case PartDone(is_certain=True) if not has_succeeded:
             why = f"the training has finished, but then the command {attempt.ending}"
             return ExitReason(site.MISTAKE, f"{why}: see its output above. The run has its work")
@@ -91,7 +93,9 @@ def after_attempt(
 
 def _after_unfinished(attempt: Attempt, start_s: float) -> ExitReason | FailedStart:
     """The rest of `after_attempt`: no outcome settles the matter, so the exit code decides."""
-    if attempt.is_dismissed:  # `SentHome` was handled, so its loop has hung. A restart may help
+    # The run dismisses a site by sending it home, which was handled above, or because its loop has
+    # hung. A restart may cure that.
+    if attempt.is_dismissed:
         return attempt.as_failure(has_progressed=True)
     match attempt.exit_code:
         case None:  # the supervisor has stopped waiting for it
