@@ -3,13 +3,12 @@
 A user of `atoll up` fixes a run by changing that command and repeating it. Someone who started the
 run by hand edits the run file and restarts the syncer. The code that finds a problem doesn't know
 which of them will read about it, so it only records the facts. `explain.py` writes the message
-later. (A decision's `Reason` may carry a problem, and `troubles.py` lists a site's lesser faults.)
+later. A problem reaches its reader in one of three ways:
 
-    found by             carried in                               worded by
-    the syncer's core    `Reason`, then `News`                    the learner's driver
-                         then the site's outcome and state file   `atoll up`
-    the syncer's status  `HealthStatus`                           the syncer, `up`, `watch`, `ls`
-    a site               (its own log or exception)               the site, see `site.audience`
+* The syncer sends it to a site, such as one that it refuses. The site words it, and also leaves it
+  in its state file for `atoll up`.
+* The syncer lists it in the run's status. The syncer itself, `atoll up`, `watch` and `ls` word it.
+* A site finds it, and words it for its own log or exception.
 
 Snapshots, messages and files hold a problem as JSON (`encode`), because their decoders can't tell
 the members of a union of dataclasses apart. Problems compare by value, which is how `atoll up`

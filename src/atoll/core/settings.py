@@ -1,8 +1,7 @@
-"""The settings that the cores decide by, and the checks that they work together.
+"""The settings that the syncer and the learners decide by, and the checks that they work together.
 
     ProtocolSettings   how often fragments are merged, and whom a round waits for
     RunSettings        how long to train, on which data, and how long to wait for sites
-    JobSettings        the user's corrections of what Atoll has guessed about a script
 
 Users write them in a *run file* (TOML), apart from the fields with `metadata=INTERNAL`. The other
 fields' docstrings become docs/settings.md. Invalid settings raise an error that says how to fix
@@ -29,7 +28,7 @@ from atoll.core.ids import Coding, is_name
 class SettingsError(ValueError):
     """Settings that can't work. The message says how to fix them."""
 
-    retryable = False
+    retryable = False  # see `errors.py`: trying again won't help
 
 
 INTERNAL = {"internal": True}
@@ -54,6 +53,19 @@ LEAVE_S = 25.0
 FRAGMENT_NUMEL = 64_000_000
 """A large model gets one fragment for this many parameters, up to `MOST_FRAGMENTS`."""
 MOST_FRAGMENTS = 24
+
+
+def check_integer(name: str, value: object, least: int, keyword: str = "") -> None:
+    """Raise unless the value is an integer of at least `least`.
+
+    `keyword` is a string that the setting also accepts, such as "auto". It is only for the message.
+    """
+    if isinstance(value, bool) or not isinstance(value, int) or value < least:
+        other = f" or '{keyword}'" if keyword else ""
+        raise SettingsError(f"{name} = {value!r} must be a whole number, {least} or higher{other}")
+
+
+# ---------------------------------------------------------------- the protocol
 
 
 def usual_H(num_learners: int) -> int:  # noqa: N802  # the method's own letter
@@ -219,6 +231,52 @@ class ProtocolSettings:
         return offset if offset > 0 else first_sync_interval  # at step 0, there is no work to merge
 
 
+def _check_protocol(settings: ProtocolSettings) -> None:
+    """Check the values, and that they fit together: P <= H, tau < first_H <= H, and K <= M."""
+    for name in ("M", "P", "H", "growing_rounds"):
+        check_integer(name, getattr(settings, name), least=1)
+    M, P, H = settings.M, settings.P, settings.H
+    first_H, K, tau = settings.first_H, settings.K, settings.tau
+    if P > H:
+        raise SettingsError(
+            f"P = {P} fragments don't fit into H = {H} steps: set P to at most {H}, "
+            f"or H to at least {P}"
+        )
+    if first_H != "H":
+        check_integer("first_H", first_H, least=1, keyword="H")
+        if first_H > H:
+            text = f"first_H = {first_H} is above H = {H}: set it to at most {H}"
+            raise SettingsError(text)
+        if first_H < _fewest_first_steps(P):
+            raise SettingsError(
+                f"first_H = {first_H} is too short for P = {P} fragments: set first_H to "
+                f"at least {_fewest_first_steps(P)}, or P to at most {3 * first_H // 2}"
+            )
+    if tau != "auto":
+        check_integer("tau", tau, least=1, keyword="auto")
+        for name, steps in (("H", H), ("first_H", settings.interval_steps(0))):
+            if steps > 1 and tau >= steps:  # no tau is below an interval of 1
+                fix = f"set {name} to at least {tau + 1}"
+                raise SettingsError(f"tau = {tau} is not below {name} = {steps}: {fix}")
+    if K != "all":
+        check_integer("K", K, least=1, keyword="all")
+        if K > M:
+            raise SettingsError(
+                f"K = {K} exceeds the expected number of sites, M = {M}: set K "
+                f"to at most {M}, or M to at least {K}"
+            )
+    if type(settings.guest_share) not in (int, float) or not 0 <= settings.guest_share < 1:
+        raise SettingsError(
+            f"guest_share = {settings.guest_share!r} must be at least 0 and less than 1"
+        )
+    if settings.on_quorum_loss not in ("wait", "degrade"):
+        text = f"on_quorum_loss = {settings.on_quorum_loss!r} isn't valid"
+        raise SettingsError(f"{text}: choose one of 'wait', 'degrade'")
+
+
+# ---------------------------------------------------------------- the run
+
+
 @dataclass(frozen=True, slots=True)
 class RunSettings:
     """One run: how long to train, on which data, and how long to wait for learners."""
@@ -310,7 +368,11 @@ class RunSettings:
         """How many samples or streams the run file says to hand out; 0 if it names none."""
         return self.dataset_items or self.num_streams
 
-    # The next three properties read `data`, `shares` and `shared_items` in different ways:
+    # The next three properties each answer one question from `data`, `shares` and `shared_items`:
+    #
+    #     distribution   Is all data of one kind? If not, merges weight the sites by `shares`.
+    #     has_own_data   Is it certain that no two sites read the same samples?
+    #     data_rule      Do the sites divide one dataset, or does each go through its own?
     #
     #     the run file has      distribution   has_own_data   data_rule
     #     none of them          auto           False          auto
@@ -343,14 +405,14 @@ class RunSettings:
         return "auto" if self.data == "auto" and not self.shares else "own"
 
     @property
-    def fragment_s(self) -> float:
+    def fragment_timeout_s(self) -> float:
         """How long a learner may take to send each fragment of version 0: long enough for the
         largest fragment in fp32 at 1 MB/s, and at least `initialise_s`.
         """
         s_per_element = 4e-6  # 4 bytes at 1 MB/s
         return max(self.initialise_s, s_per_element * max(self.fragment_sizes, default=0))
 
-    def over_fragments(self, counts: list[int]) -> int:
+    def floor_mean_over_fragments(self, counts: list[int]) -> int:
         """The mean of one count per fragment, weighted by the fragments' sizes and rounded down."""
         sizes = self.fragment_sizes or (1,) * len(counts)
         weighed = total(size * count for size, count in zip(sizes, counts, strict=True))
@@ -367,82 +429,6 @@ class RunSettings:
         return math.fsum(map(operator.mul, sizes, amounts)) / total(sizes)
 
 
-@dataclass(frozen=True, slots=True)
-class JobSettings:
-    """Corrections of what Atoll has guessed about the sites' training."""
-
-    training: Literal["auto", "supervised", "reinforcement"] = "auto"
-    """`supervised` or `reinforcement`. Reinforcement learning keeps its batch and its learning
-    rate."""
-    model: str = ""
-    """For an unedited loop: the class of the module that is merged and exported."""
-    rows: int = 0
-    """For an unedited loop: the samples in its training data, to tell its loader from others."""
-    accumulation: int = 0
-    """For an unedited loop: the batches in one optimizer step."""
-    steps: int = 0
-    """For an unedited loop: how many optimizer steps it takes. That is the run's length."""
-    least_rows: int = 0
-    """For an unedited loop: the smallest slice of a batch on which its model may train."""
-
-    def __post_init__(self) -> None:
-        for name in ("rows", "accumulation", "steps", "least_rows"):
-            _check_integer(name, getattr(self, name), least=0)
-
-
-def _check_protocol(settings: ProtocolSettings) -> None:
-    """Check the values, and that they fit together: P <= H, tau < first_H <= H, and K <= M."""
-    for name in ("M", "P", "H", "growing_rounds"):
-        _check_integer(name, getattr(settings, name), least=1)
-    M, P, H = settings.M, settings.P, settings.H
-    first_H, K, tau = settings.first_H, settings.K, settings.tau
-    if P > H:
-        raise SettingsError(
-            f"P = {P} fragments don't fit into H = {H} steps: set P to at most {H}, "
-            f"or H to at least {P}"
-        )
-    if first_H != "H":
-        _check_integer("first_H", first_H, least=1, keyword="H")
-        if first_H > H:
-            text = f"first_H = {first_H} is above H = {H}: set it to at most {H}"
-            raise SettingsError(text)
-        if first_H < _fewest_first_steps(P):
-            raise SettingsError(
-                f"first_H = {first_H} is too short for P = {P} fragments: set first_H to "
-                f"at least {_fewest_first_steps(P)}, or P to at most {3 * first_H // 2}"
-            )
-    if tau != "auto":
-        _check_integer("tau", tau, least=1, keyword="auto")
-        for name, steps in (("H", H), ("first_H", settings.interval_steps(0))):
-            if steps > 1 and tau >= steps:  # no tau is below an interval of 1
-                fix = f"set {name} to at least {tau + 1}"
-                raise SettingsError(f"tau = {tau} is not below {name} = {steps}: {fix}")
-    if K != "all":
-        _check_integer("K", K, least=1, keyword="all")
-        if K > M:
-            raise SettingsError(
-                f"K = {K} exceeds the expected number of sites, M = {M}: set K "
-                f"to at most {M}, or M to at least {K}"
-            )
-    if type(settings.guest_share) not in (int, float) or not 0 <= settings.guest_share < 1:
-        raise SettingsError(
-            f"guest_share = {settings.guest_share!r} must be at least 0 and less than 1"
-        )
-    if settings.on_quorum_loss not in ("wait", "degrade"):
-        text = f"on_quorum_loss = {settings.on_quorum_loss!r} isn't valid"
-        raise SettingsError(f"{text}: choose one of 'wait', 'degrade'")
-
-
-def _check_integer(name: str, value: object, least: int, keyword: str = "") -> None:
-    """Raise unless the value is an integer of at least `least`.
-
-    `keyword` is a string that the setting also accepts, such as "auto". It is only for the message.
-    """
-    if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        other = f" or '{keyword}'" if keyword else ""
-        raise SettingsError(f"{name} = {value!r} must be a whole number, {least} or higher{other}")
-
-
 def _check_run(run: RunSettings) -> None:
     """Check how the values fit together. Types and fixed choices are already checked when a run
     file is read (`atoll/syncer/settings.py`).
@@ -451,7 +437,7 @@ def _check_run(run: RunSettings) -> None:
         found = f"budget_tokens = {run.budget_tokens} and budget_steps = {run.budget_steps}"
         raise SettingsError(f"a run has one budget, but {found} are set: remove one from [run]")
     for name in (*BUDGET_KEYS, "dataset_items", "lease_items", "num_streams"):
-        _check_integer(name, getattr(run, name), least=0)
+        check_integer(name, getattr(run, name), least=0)
     if run.budget > LARGEST_BUDGET:
         raise SettingsError(
             f"a budget of {run.budget:,} {run.unit} is too large: set it to at most "
@@ -470,7 +456,7 @@ def _check_run(run: RunSettings) -> None:
         raise SettingsError(f"done_before = {run.done_before!r} must be a share from 0 to 1")
     _check_data(run)
     for size in run.fragment_sizes:
-        _check_integer("fragment_sizes", size, least=1)
+        check_integer("fragment_sizes", size, least=1)
 
 
 def _check_data(run: RunSettings) -> None:

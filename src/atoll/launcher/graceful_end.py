@@ -6,6 +6,13 @@ There is one function for each way of reaching the run:
     end_launched_run   `atoll up` has started it, so its machines can be polled too
     end_manual_run     the user has started the syncer and the sites by hand
     end_and_wait       only its syncer can be reached, through a `Watcher` that polls its status
+
+Two things have a `phase` here:
+
+    poll.status["phase"]   the run's, as the syncer reports it: "starting", INITIAL (it is receiving
+                           the model), ..., FINISHING (it merges the last work), ENDED
+    PartState.phase        that of the syncer's or a site's process, as its *place* (a machine or
+                           cluster) reports it: "waiting", "running", "over" (exit code 0), ...
 """
 
 from __future__ import annotations
@@ -49,7 +56,7 @@ def end_launched_run(run: FoundRun, invite: Invite, say: Callable[[str], None]) 
         return poll.silent_s > CHECK_EXIT_AFTER_S and not _poll_syncer_state(run).is_active
 
     poll = NO_SYNCER
-    syncer = run.found.get(run.syncer_place, {}).get(SYNCER)
+    syncer = run.found.get(run.syncer_place, {}).get(SYNCER)  # a `PartState`, polled earlier
     if syncer is not None and syncer.phase == "running":
         say("ending the run")
         start_relay(run.folder)  # if the run has a relay, it is gone after this machine's reboot
@@ -67,7 +74,8 @@ def end_manual_run(run: FoundRun, invite: Invite, say: Callable[[str], None]) ->
     """End a run that was started manually, and wait until its syncer has exited by itself."""
     if not has_syncer(invite):
         return
-    if not has_begun(run.folder.blobs()):
+    is_store_here = has_begun(run.folder.blobs())  # the run's folder has the syncer's saved state
+    if not is_store_here:
         raise SettingsError("the run's model is on its syncer's machine: use this command there")
     with run.reaching(invite) as watcher:
         end_and_wait(watcher, say)
@@ -132,7 +140,8 @@ def _await_trainers(run: FoundRun, say: Callable[[str], None]) -> None:
         for name, place in site_places.items():
             with suppress(EngineError):  # keep waiting for the other sites
                 state = run.state_now(name, place)
-                is_saving = state.node.stage == "running" and state.node.is_writing
+                has_joined = state.node.stage == "running"  # `node` describes the site's command
+                is_saving = has_joined and state.node.is_writing
                 if state.phase == "running" and (is_saving or syncer_expects_sites):
                     awaited.append(name)
         if not awaited:

@@ -13,7 +13,8 @@ import msgspec
 
 from atoll.common.links import LinkError
 from atoll.core.job import RunRules
-from atoll.core.settings import JobSettings, ProtocolSettings, SettingsError, StartSetting
+from atoll.core.job_settings import JobSettings
+from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting
 from atoll.tensors.settings import Codec
 from atoll.tensors.tiles import TILE_NUMEL
 

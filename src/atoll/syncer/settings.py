@@ -18,7 +18,8 @@ import msgspec
 
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.log.retention import Retention
-from atoll.core.settings import JobSettings, ProtocolSettings, RunSettings, SettingsError, usual_H
+from atoll.core.job_settings import JobSettings
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError, usual_H
 from atoll.syncer.service_settings import ServiceSettings
 from atoll.syncer.settings_tables import AUTO, build_settings
 from atoll.tensors.settings import (

@@ -108,6 +108,6 @@ def _transfer_time_s(run: RunSettings, member: Member) -> float:
     round_trip_s = member.call_to_arrival_s + member.report.fetch_s  # one upload and one download
     by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * round_trip_s
     # Cap the estimate from the link's speed, in case that speed is close to 0.
-    longest_s = run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_s
+    longest_s = run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_timeout_s
     by_link_speed_s = min(measurements.last_transfers_s(member, run), longest_s)
     return max(by_round_trips_s, by_link_speed_s)

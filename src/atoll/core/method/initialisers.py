@@ -4,7 +4,7 @@ The model is uploaded one *fragment* at a time. `Phases` calls `ask` after every
 fragments are on disk. A learner is trusted unless it is one of the `guests`.
 
 Version 0 comes from the operator, or else from a trusted learner, the *initialiser*. If that
-learner dies, or sends nothing for `RunSettings.fragment_s`, the syncer asks the next one. Say that
+learner dies, or sends nothing for `run.fragment_timeout_s`, the syncer asks the next one. Say that
 a sends 5 of 8 fragments, and its machine dies. Two minutes later the syncer asks b. The 5 fragments
 stay, and b sends the other 3.
 
@@ -47,7 +47,7 @@ class Initialisers:
         later = [name for name in names if name > state.initialiser]
         state.initialiser = later[0] if later else names[0]
         state.initialiser_life = state.roster.members[state.initialiser].incarnation
-        state.initialise_at_s = state.now_s + self.run.fragment_s
+        state.initialise_at_s = state.now_s + self.run.fragment_timeout_s
         self.out.note("initialiser", f"asking {state.initialiser} for the initial weights")
         self.out.notify([state.initialiser])
 

@@ -46,7 +46,7 @@ class LastRounds:
             if not fragments:
                 return
             for fragment in fragments:
-                self._rounds.note_call(fragment)
+                self._rounds.advance_round_number(fragment)
                 fragment.in_last_round = True
                 self._rounds.mark_changed(fragment, state.roster.members)
 

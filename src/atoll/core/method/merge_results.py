@@ -109,7 +109,7 @@ class MergeResults:
         for clocks in state.clocks.values():  # no site has stalled: nothing could be merged yet
             clocks.unmerged_s = 0.0
         if state.initialise_at_s < NEVER:  # the sender gets more time for the other fragments
-            state.initialise_at_s = state.now_s + self.run.fragment_s
+            state.initialise_at_s = state.now_s + self.run.fragment_timeout_s
 
     def _publish(self, fragment: Fragment) -> None:
         fragment.published_s = self.state.now_s

@@ -21,6 +21,9 @@ merge. `intake.py` decides which uploads to keep.
 
 **At the end of a run** each fragment collects all remaining work (`last_rounds.py`).
 
+A learner's messages from the syncer, its *news*, list the fragments that have changed. That is how
+it hears of a call or a new version (`mark_changed`).
+
 K is `settings.quorum`. With `on_quorum_loss = "degrade"`, K is capped at the live learners.
 """
 
@@ -56,12 +59,13 @@ a pseudo-gradient may be a round late.
 """
 ROUNDS_PER_START = 2**20
 """How many round numbers are set aside for each start of the syncer (`MethodState.epoch`)."""
+# Why a merge happens outside the usual rules: a code, and a sentence for people.
 SENDERS_LEFT = Reason("early", "the sites that sent it have left")
 EXPIRED = Reason(MERGED_WITHOUT_QUORUM, "the round ran out of time, and only has late work")
 
 
-def _is_waited_for(fragment: Fragment, member: Member) -> bool:
-    """Whether a round waits for this learner: if it was merged recently, or has only just joined.
+def _is_new_or_recently_merged(fragment: Fragment, member: Member) -> bool:
+    """Whether a learner has only just joined, or was merged recently. Rounds wait for no others.
 
     Only a name that the run hasn't seen before counts as new. A site that was gone must first be
     merged once, as a fallback. Otherwise a site that keeps crashing and restarting would delay
@@ -73,7 +77,10 @@ def _is_waited_for(fragment: Fragment, member: Member) -> bool:
 
 
 class Rounds:
-    """Opens and closes the rounds of all fragments, and orders their merges."""
+    """Opens and closes the rounds of all fragments, and orders their merges.
+
+    `out` collects the effects and messages that result from the current event.
+    """
 
     def __init__(
         self,
@@ -109,11 +116,11 @@ class Rounds:
         blocked = [
             not fragment.at_rest or fragment.version < 0 for fragment in self.state.fragments
         ]
+        # `pick` returns the most overdue fragment that is due for enough learners.
         while (index := self.state.schedule.pick(self._num_needed(), blocked)) is not None:
             call_at_s = timing.next_call_s(self.state, self.settings)
-            if (
-                self.state.now_s < call_at_s
-            ):  # too soon after the previous call, so `tick` tries again
+            if self.state.now_s < call_at_s:
+                # It is too soon after the previous call, so `tick` tries again.
                 self.state.call_at_s = call_at_s
                 return
             blocked[index] = True
@@ -124,7 +131,7 @@ class Rounds:
         state = self.state
         # Learners' claims about their tokens and steps are checked against a typical step.
         state.usual_step = median_step(state.trusted_live())
-        self.note_call(fragment)
+        self.advance_round_number(fragment)
         # Remember how many steps the network links now need between two calls of a fragment.
         link_interval_steps = state.interval.steps
         intervals = [*fragment.recent_link_intervals, link_interval_steps]
@@ -137,13 +144,12 @@ class Rounds:
         state.schedule.called(fragment.number, steps_until_due)
         self.mark_changed(fragment, state.roster.names(LIVE))  # their news has the call
 
-    def note_call(self, fragment: Fragment) -> None:
+    def advance_round_number(self, fragment: Fragment) -> None:
         """Give the fragment its next round number, and remember when that round began."""
         fragment.round_number += 1
         self.state.called_s = self.state.now_s
-        fragment.calls = [*fragment.calls, (fragment.round_number, self.state.now_s)][
-            -CALLS_REMEMBERED:
-        ]
+        calls = [*fragment.calls, (fragment.round_number, self.state.now_s)]
+        fragment.calls = calls[-CALLS_REMEMBERED:]
 
     def _expect(self, round: Round, fragment_number: int, member: Member) -> None:
         """Add a learner to a round, and expect the tokens it has trained since the last call."""
@@ -167,7 +173,7 @@ class Rounds:
         is_trusted_live = member.state == LIVE and member.name not in self.state.guests
         # Only the steps of such learners make a fragment due.
         self.state.schedule.set_trusted_live(member.name, is_trusted_live)
-        if is_trusted_live and member.step > 0:
+        if is_trusted_live and member.step > 0:  # before its first step, it has no work to send
             self._add_to_open_rounds(member)
         self.recount(member)
         self.count_unmerged(member)
@@ -200,9 +206,9 @@ class Rounds:
             return
 
         def should_wait_for(member: Member) -> bool:
-            if member.name in state.interval.too_slow:
+            if member.name in state.interval.too_slow:  # its link can't keep up with the rounds
                 return False
-            return member.state == LIVE and _is_waited_for(fragment, member)
+            return member.state == LIVE and _is_new_or_recently_merged(fragment, member)
 
         if changed is not None:
             # Only update this learner. With 512 learners, checking all of them takes 5 ms instead
@@ -263,12 +269,11 @@ class Rounds:
         if round.has_quorum and not had_quorum:  # measure this, for the time limits of later rounds
             waited_s = self.state.now_s - round.called_s
             self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
-        if self.state.now_s >= round.deadline_s and round.needs_more_steps(
-            self.state.roster.members
-        ):
-            # A learner with very slow steps hasn't had a chance to answer yet, so wait a bit more.
+        is_past_deadline = self.state.now_s >= round.deadline_s
+        if is_past_deadline and round.needs_more_steps(self.state.roster.members):
+            # A learner with very slow steps hasn't had a chance to answer yet. Wait one heartbeat.
             round.deadline_s = self.state.now_s + self.settings.beat_s
-        if self.state.now_s < round.closes_at_s():
+        if self.state.now_s < round.closes_at_s():  # may be before the deadline: see `quorum.py`
             return
         reason = round.why(self.state.now_s)
         if reason.code != ABANDONED:

@@ -208,7 +208,7 @@ def _unmerged_limit_s(
     By default, with steps of 1 s: 1800 s, plus 4 rounds of 24 steps, plus 120 s.
     """
     missed_rounds_s = _missed_rounds_s(state, settings, member, round_steps=settings.H)
-    slow_upload_s = run.fragment_s  # enough for the largest fragment at 1 MB/s
+    slow_upload_s = run.fragment_timeout_s  # enough for the largest fragment at 1 MB/s
     return run.patience_s + missed_rounds_s + slow_upload_s
 
 

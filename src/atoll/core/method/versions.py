@@ -42,8 +42,12 @@ def apply_merge(
     fragment.merged_length = merge.spent
     fragment.data_lead_steps = dict(merge.leads)
     merged_length_before = state.merged_length
-    state.tokens_in_model = run.over_fragments([each.merged_tokens for each in state.fragments])
-    state.merged_length = run.over_fragments([each.merged_length for each in state.fragments])
+    state.tokens_in_model = run.floor_mean_over_fragments(
+        [each.merged_tokens for each in state.fragments]
+    )
+    state.merged_length = run.floor_mean_over_fragments(
+        [each.merged_length for each in state.fragments]
+    )
     workload.on_version(merge, merged_length_before, is_recovered)
 
     for term in merge.terms:

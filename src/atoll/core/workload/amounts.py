@@ -112,7 +112,7 @@ class Count:
 def amounts_of_seats(state: WorkloadState, due: float, numbers: tuple[int, ...]) -> Amounts:
     """The amounts of the seats with these numbers, added up."""
     merged = math.fsum(state.seats.taken[number].merged_work for number in numbers)
-    trained = math.fsum(loops.trained_in(state, number) for number in numbers)
+    trained = math.fsum(loops.seat_work_done(state, number) for number in numbers)
     return Amounts(due, merged, trained, numbers)
 
 

@@ -28,7 +28,7 @@ def count(
 
     def due(number: int) -> float:
         """All the work of this seat. With "sliced" and "duplicate", any seat gives the run's."""
-        return loops.due_of(state, settings, run, number)
+        return loops.seat_work_total(state, settings, run, number)
 
     taken = tuple(sorted(state.seats.taken))
     # The run only misses a site that has never joined if that site would bring its own data.

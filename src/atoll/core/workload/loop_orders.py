@@ -2,7 +2,8 @@
 
 A *plain loop* is a script that decides itself how many steps it takes. It has a *seat*, a numbered
 place in the run that owes some work. `loop_seats.py` has assigned the seats, and has made each loop
-*whole* (the run needs all of its steps) or *late* (it only trains what is left):
+*whole* (the run needs all of its steps: `Seat.runs_to_own_end`) or *late* (it only trains what is
+left):
 
                     a whole loop              a late loop                   see
     stops           at the script's end       once no seat has work for it  `resting_sites`
@@ -12,6 +13,7 @@ place in the run that owes some work. `loop_seats.py` has assigned the seats, an
 For example, b is restarted when a is near its end. The schedule of b starts again at 0.001, while
 that of a has decayed to 0.0001. So b may use at most 0.0001.
 
+If the loops have the same data, each may train on only a *slice* of every batch (`stretches_for`).
 Nothing here changes the state.
 """
 
@@ -25,11 +27,15 @@ from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import INITIAL, TRAINING
 from atoll.core.workload import slices
-from atoll.core.workload.loop_lengths import (
-    whole_loops,
-)
+from atoll.core.workload.loop_lengths import whole_loops
 from atoll.core.workload.loop_seats import free_seats
-from atoll.core.workload.loops import due_of, kind_of, left_in, open_seats, owes_work
+from atoll.core.workload.loops import (
+    kind_of,
+    open_seats,
+    owes_work,
+    seat_work_left,
+    seat_work_total,
+)
 from atoll.core.workload.state import WorkloadState
 
 IS_LATE = (
@@ -43,9 +49,11 @@ def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSett
     names = []
     for number, seat in sorted(state.seats.taken.items()):
         if member := state.view.roster.present(seat.site):
-            has_work = seat.runs_to_own_end or left_in(state, settings, run, number)
+            has_work = seat.runs_to_own_end or seat_work_left(state, settings, run, number)
+            # A site that has finished its own seat may still take over a vacant one.
             is_done = not (has_work or free_seats(state, settings, run, member))
         else:  # the site is gone, or the seat has been vacated and has no site
+            # Unlike above, a few lost steps of a loop that has ended don't count as work.
             is_done = bool(seat.site) and not owes_work(state, settings, run, number)
         if is_done:
             names.append(seat.site)
@@ -64,8 +72,9 @@ def sites_to_leave_stopped(
         return []
     finished = [name for name in names if name in state.sites and state.sites[name].has_loop_ended]
     done = sorted({*finished} & {*resting_sites(state, settings, run)})
-    num_needed = max(1, len(open_seats(state, settings, run)))
-    return done if len(names) - len(done) >= num_needed else []
+    num_seats_with_work = len(open_seats(state, settings, run))
+    num_other_sites = len(names) - len(done)
+    return done if num_other_sites >= max(1, num_seats_with_work) else []
 
 
 def stretches_for(
@@ -75,12 +84,15 @@ def stretches_for(
 
     A `Stretch` is a range of sample positions in which the loop's slice stays the same.
     """
-    if kind_of(state, run) != "sliced" or member.name not in state.sites:
+    are_batches_sliced = kind_of(state, run) == "sliced"
+    if not are_batches_sliced or member.name not in state.sites:
         return ()
     stretches = slices.stretches_of(state, state.sites[member.name].seat)
-    reported_positions = state.life_of(member).reached
+    # A loop that reports sample positions is slicing already. It gets its stretches even if they
+    # are empty, because no stretches at all would make it train on whole batches.
+    has_reported_positions = bool(state.life_of(member).reached)
     has_slices = any(stretch.part.size for stretch in stretches)
-    if not (has_slices or reported_positions):
+    if not (has_slices or has_reported_positions):
         return ()
     return tuple(stretches[: slices.MOST_STRETCHES])
 
@@ -101,9 +113,10 @@ def learning_rate_limit(
     # No whole loop is running. This loop will be stopped before its own schedule has decayed, so
     # decay its learning rate in proportion to the work that is left.
     number = state.sites[member.name].seat
-    slice_size = state.life_of(member).batch_slice.size  # 1 for whole batches
-    due = due_of(state, settings, run, number) * slice_size
-    share_left = min(1.0, left_in(state, settings, run, number) / due) if due else 1.0
+    slice_size = state.life_of(member).batch_slice.size  # a fraction; 1 for whole batches
+    # The total counts whole batches, but the work that is left only counts this seat's slices.
+    work = seat_work_total(state, settings, run, number) * slice_size  # 0 while unknown
+    share_left = min(1.0, seat_work_left(state, settings, run, number) / work) if work else 1.0
     rate = member.report.metrics.get(LEARNING_RATE_METRIC)
     return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
 
@@ -115,8 +128,10 @@ def warning_for(state: WorkloadState, run: RunSettings, member: MemberView) -> s
 
 def _is_late(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
     """Whether the member runs a plain loop that isn't whole."""
-    is_loop = state.plan_of(member).assignment.ends_itself and state.length.loops_end_the_run(run)
-    if not is_loop or state.view.phase not in (INITIAL, TRAINING):
+    is_plain_loop = state.plan_of(member).assignment.ends_itself
+    if not (is_plain_loop and state.length.loops_end_the_run(run)):
+        return False
+    if state.view.phase not in (INITIAL, TRAINING):
         return False
     seat = state.seats.of(member.name)
     return seat is not None and not seat.runs_to_own_end

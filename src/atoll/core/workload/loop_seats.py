@@ -40,7 +40,7 @@ from atoll.core.workload.loop_lengths import (
     last_position,
     whole_loops,
 )
-from atoll.core.workload.loops import kind_of, left_in, open_seats, owes_work
+from atoll.core.workload.loops import kind_of, open_seats, owes_work, seat_work_left
 from atoll.core.workload.state import WorkloadState
 
 FIRST_STEPS = 12
@@ -131,7 +131,9 @@ def _has_work_in_seat(
 ) -> bool:
     """Whether a loop has to stay in its seat: it is whole, or the seat still owes work."""
     number = state.sites[member.name].seat
-    return state.seat_of(member).runs_to_own_end or bool(left_in(state, settings, run, number))
+    return state.seat_of(member).runs_to_own_end or bool(
+        seat_work_left(state, settings, run, number)
+    )
 
 
 def _record_seat(

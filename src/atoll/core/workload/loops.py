@@ -17,10 +17,10 @@ For example, with the kind "own" and loops of 100 steps: site b crashes with 60 
 script starts again at step 0, so it isn't whole, and it is stopped after 40 steps. For b's seat
 just after the crash, with 8 samples in a step:
 
-    due_of       800    all of its work
-    trained_in   480    the work that is merged, or is expected to be
-    left_in      320    the rest
-    owes_work    True   whether the rest is worth a loop. `open_seats` lists all such seats
+    seat_work_total   800    all of its work
+    seat_work_done    480    the work that is merged, or is expected to be
+    seat_work_left    320    the rest
+    owes_work         True   whether the rest is worth a loop. `open_seats` lists all such seats
 
 Amounts of work are in the unit of the run's length, usually samples (`length.py`).
 
@@ -76,7 +76,7 @@ def have_same_data(plans: Iterable[Plan], run: RunSettings) -> bool:
     return run.data_rule == "same" or (run.data_rule == "auto" and len(datasets) == 1)
 
 
-def due_of(
+def seat_work_total(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
 ) -> float:
     """All the work that seat `number` has to do, as if on whole batches; 0 while unknown."""
@@ -98,14 +98,14 @@ def _is_surplus_seat(kind: Kind | None, number: int, settings: ProtocolSettings)
     return kind == "marked" and number >= settings.M
 
 
-def trained_in(state: WorkloadState, number: int) -> float:
+def seat_work_done(state: WorkloadState, number: int) -> float:
     """The work of seat `number` that is in the model, or is expected to be merged."""
     seat = state.seats.numbered(number)
     member = state.view.roster.members.get(seat.site)
     return seat.merged_work + (state.life_of(member).unmerged_work if member else 0.0)
 
 
-def left_in(
+def seat_work_left(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
 ) -> float:
     """How much work seat `number` still owes.
@@ -118,14 +118,14 @@ def left_in(
         return _left_of_slices(state, settings, number)
     if _is_surplus_seat(kind, number, settings):
         return 0.0
-    due = due_of(state, settings, run, number)
+    due = seat_work_total(state, settings, run, number)
     # If every loop was restarted, the run outlasts its config, and only a loop's end shows by what.
     is_end_unknown = not due or (state.loops.have_begun_again and not ends_of(state))
     if kind == "duplicate":
         return _left_of_duplicates(state, math.inf if is_end_unknown else due)
     if is_end_unknown:
         due = work_one_round_ahead(state, settings, number)
-    return max(0.0, due - trained_in(state, number))
+    return max(0.0, due - seat_work_done(state, number))
 
 
 def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
@@ -141,7 +141,7 @@ def _left_of_duplicates(state: WorkloadState, due: float) -> float:
     """What the furthest seat has left, if all do the same work. Once a loop has ended, a few lost
     steps are forgiven.
     """
-    furthest = max(trained_in(state, number) for number in state.seats.taken)
+    furthest = max(seat_work_done(state, number) for number in state.seats.taken)
     if ends_of(state) and furthest >= ENOUGH * due:
         return 0.0
     return max(0.0, due - furthest)
@@ -161,4 +161,4 @@ def owes_work(
     """Whether seat `number` still owes work. An ended loop isn't run again for a few lost steps."""
     seat = state.seats.taken.get(number)
     forgiven = (1 - ENOUGH) * seat.merged_work if seat and seat.end else 0.0  # 5% of its work
-    return left_in(state, settings, run, number) > forgiven
+    return seat_work_left(state, settings, run, number) > forgiven

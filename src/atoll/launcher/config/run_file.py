@@ -19,8 +19,9 @@ import msgspec
 import tomli_w
 
 from atoll.common.store.disk import write_whole
+from atoll.core.job_settings import JobSettings
 from atoll.core.setting_keys import names_for_users, refuse_unknown, unknown_key
-from atoll.core.settings import JobSettings, ProtocolSettings, RunSettings, SettingsError
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.syncer.service_settings import ServiceSettings
 from atoll.syncer.settings import SyncerSettings, settings_from
 from atoll.tensors.settings import MergeSettings, OuterSettings

@@ -1,5 +1,8 @@
 """The "after" thread of `operations.py`: finishes what the training thread has done between steps.
 
+The model may only be touched at a *boundary*, between two training steps. To keep that short, the
+training thread only copies values, and queues the task for this thread. A task is one of:
+
     cut       the training thread has copied a fragment into a buffer. Encode the copy, and send it
               to the first process (rank 0), which assembles the files to upload
     install   the training thread has written a merged version into the model. Update the shard to
@@ -32,7 +35,7 @@ from atoll.tensors.published import Version
 
 
 class TaskFinisher:
-    """Finishes the tasks in `TaskQueues.carried_out`."""
+    """Finishes the tasks in `TaskQueues.carried_out`, which the training thread is done with."""
 
     def __init__(
         self,
@@ -55,7 +58,7 @@ class TaskFinisher:
             match task:
                 case None:
                     return
-                case threading.Event():  # from `Operations.settle`
+                case threading.Event():  # `Operations.settle` waits for all earlier tasks
                     task.set()
                 case InstallTask():
                     self._finish_install(task)
@@ -68,10 +71,13 @@ class TaskFinisher:
         header = task.header
         fragment = header.fragment
         version = Version(header.version, header.digest)
+        # `changing` keeps the half-updated shard off the disk. With `saves`, it saves the result.
         with self._queues.timed("decode"), self._saved.changing(fragment, version, header.saves):
             checksum = self._shard.advance(fragment, task.updates)
+        # The thread that prepared this install took the lock, because the fragment's next install
+        # is decoded against the shard.
         self._queues.install_locks[fragment].release()
-        wait_for(task.events)
+        wait_for(task.events)  # until the GPU has finished reading the buffer
         self._model.pool.give_back(task.buffer)
         if task.operation is not None:  # in the first process
             results = [self._ranks.receive(OperationResult, rank) for rank in self._peer_portions]
@@ -88,12 +94,12 @@ class TaskFinisher:
         header = task.header
         encoded: list[Encoded] = []
         not_finite = ""
-        wait_for(task.events)
+        wait_for(task.events)  # until the GPU has finished filling the buffer
         try:
             with self._queues.timed("encode"):
-                copied = (
-                    self._model.pool.staging(task.buffer, header.fragment) if task.buffer else None
-                )
+                copied = None  # a cut without a buffer encodes the shard's values instead
+                if task.buffer:
+                    copied = self._model.pool.staging(task.buffer, header.fragment)  # views of it
                 encoded = self._shard.encode(header.fragment, copied, header.codec)
         except NotFiniteError as error:
             not_finite = str(error)

@@ -1,5 +1,9 @@
 """What a learner's processes send each other for a cut or an install (`operations.py`).
 
+A *cut* copies a fragment of the model and encodes it for upload. An *install* applies a newly
+merged version of a fragment. Only the first process (rank 0) talks to the syncer, but every process
+owns some of the values. Its *shard* is the last installed version of those.
+
     operation   the first process sends                each other process answers
     cut         `CutHeader`                            `OperationResult`, then its encoded portions
     install     `InstallHeader`, then the receiver's   `OperationResult` with a checksum
@@ -33,7 +37,9 @@ class CutHeader(msgspec.Struct, frozen=True, tag=True):
 
     fragment: int
     codec: Codec | None
+    """How to encode the change from training. With None, the exact values are encoded instead."""
     reads_installed: bool
+    """Whether to read the values from the shard, instead of from the model in training."""
 
 
 class InstallHeader(msgspec.Struct, frozen=True, tag=True):
@@ -41,9 +47,12 @@ class InstallHeader(msgspec.Struct, frozen=True, tag=True):
 
     fragment: int
     rule: str
+    """With "set", the version replaces the model's values. "keep" adds a difference instead, which
+    preserves the local training that the version doesn't contain yet."""
     version: int
     digest: str
     scale: float
+    """The factor with which `InstallFiles.accepted` is subtracted."""
     saves: bool
     """Whether to write the version to disk."""
     codecs: Sequence[Sequence[Codec | None]] = ()
@@ -99,12 +108,13 @@ def send_install(
     """Send process `rank` the header, and then its blocks of each file. `tile_files` has the files
     of the whole tile for each of its `portions`.
     """
-    files = [of_tile.as_list() for of_tile in tile_files]
-    codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
+    files_by_tile = [files.as_list() for files in tile_files]
+    codecs = [[file.codec if file else None for file in files] for files in files_by_tile]
+    # `by_block` gives a file's arrays (scales and codes), each with one row per block.
     blocks = (  # views, unless the process's blocks aren't contiguous
         array[portion.blocks]
-        for portion, of_tile in zip(portions, files, strict=True)
-        for file in filter(None, of_tile)
+        for portion, files in zip(portions, files_by_tile, strict=True)
+        for file in filter(None, files)
         for array in by_block(file)
     )
     ranks.send(msgspec.structs.replace(header, codecs=codecs), blocks, rank)
@@ -124,8 +134,12 @@ def receive_install(
 
 
 def send_cut(ranks: Ranks | Alone, encoded: Sequence[Encoded], not_finite: str) -> None:
-    """Send the first process this process's encoded portions, or the error that prevented them."""
-    result = OperationResult([portion.file.codec for portion in encoded], not_finite)
+    """Send the first process this process's encoded portions, or the error that prevented them.
+
+    Each `Encoded` has a portion's `file`, and `shared`: unencoded copies of the blocks that other
+    processes may own values in too. The first process combines and encodes those.
+    """
+    result = OperationResult([each.file.codec for each in encoded], not_finite)
     arrays = (array for file, shared in encoded for array in (*by_block(file), shared))
     ranks.send(result, arrays, 0)
 
@@ -139,8 +153,8 @@ def receive_cut(
     # Not strict: a process that has found NaN values has encoded nothing.
     for portion, codec in zip(portions, result.files, strict=False):
         file = _receive_file(ranks, codec, portion, rank)
-        # Blocks with several owners also come unencoded, for `put_together` to encode.
-        shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
+        num_shared_blocks, block_size = len(portion.shared), ALIGN
+        shared = torch.empty(num_shared_blocks, block_size, dtype=torch.float32, device=HOST)
         ranks.receive_into(shared, rank)
         received.append((portion, Encoded(file, shared)))
     return received, result.not_finite

@@ -14,8 +14,9 @@ from typing import Any
 
 from torch import nn
 
+from atoll.core.job_settings import JobSettings
 from atoll.core.setting_keys import refuse_unknown
-from atoll.core.settings import JobSettings, ProtocolSettings, RunSettings, SettingsError
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.simulator.training.make_world import make_world, schedule_failures
 from atoll.simulator.training.own_merger import MergeFunction, OuterFunction
 from atoll.simulator.training.run_world import run_to_end

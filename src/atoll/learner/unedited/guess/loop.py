@@ -24,7 +24,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
 from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job
-from atoll.core.settings import LARGEST_BUDGET, JobSettings
+from atoll.core.job_settings import JobSettings
+from atoll.core.settings import LARGEST_BUDGET
 from atoll.learner.dataloader.loaders import check_names, data_of, length_of
 from atoll.learner.dataloader.sampler_hook import WatchedSampler, is_stream, samplers_read
 from atoll.learner.unedited.guess.script_loop import ScriptLoop, read_loop
