@@ -20,7 +20,7 @@ from atoll.common.protocol.addresses import Address, as_ip_or_name, is_loopback,
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.places import checked_place
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.new_folder import whole_folder
+from atoll.launcher.config.new_folder import atomic_folder
 from atoll.launcher.config.run_folder import RunFolder, run_file_name
 from atoll.launcher.config.template import PORT, run_file_text
 
@@ -81,7 +81,7 @@ def init(
     store = f"{checked_place(at)}/{name}" if at else ""
     if store:  # sites only talk to the store, so the syncer needs no public address
         public, addresses = Address("127.0.0.1", 0), []
-    with whole_folder(directory, "`atoll init OTHER_FOLDER`") as new_folder:
+    with atomic_folder(directory, "`atoll init OTHER_FOLDER`") as new_folder:
         text = run_file_text(
             name,
             port=public.port,

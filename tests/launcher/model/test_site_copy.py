@@ -15,7 +15,7 @@ from atoll.launcher.model.parameters import NotPublishedError
 from atoll.launcher.model.site_copy import from_site_copy
 from atoll.learner.distributed.division import Box, Division
 from atoll.learner.distributed.portion_files import portion_of
-from atoll.learner.distributed.saved_shard import SavedShard, ShardDescription, about_shard
+from atoll.learner.distributed.saved_shard import SavedShard, ShardDescription, shard_identity
 from atoll.learner.distributed.shard import ModelShard
 from atoll.tensors import Layout, kernels
 from atoll.tensors.flat import gather
@@ -50,7 +50,7 @@ def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> 
     files = ModelFiles(dtypes={"tall": "bfloat16"})
     for rank, version in enumerate(versions):
         shard = ModelShard(division.portions(rank), dict.fromkeys(SHAPES, torch.float32), kernels)
-        about = about_shard("id", division, rank)
+        about = shard_identity("id", division, rank)
         saved = SavedShard(folders[rank], about, shard.values, lambda: 0.25, machine_bytes=0)
         saved.description = ShardDescription(
             "reef", "id", rank, len(versions), boxes[rank], LAYOUT.to_dict(), files

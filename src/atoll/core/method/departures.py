@@ -170,7 +170,7 @@ class Departures:
         state = self.state
         for member in state.roster.members.values():
             # Merges that are ordered, but not on disk yet, don't count.
-            self._workload.finish_data(member, with_ordered=False, out=self.out)
+            self._workload.finish_data(member, count_unsaved=False, out=self.out)
         for name in state.roster.names(LEFT):
             if not any(fragment.pseudo_gradients_of(name) for fragment in state.fragments):
                 self._workload.on_forget(state.roster.members[name])

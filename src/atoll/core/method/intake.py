@@ -15,6 +15,9 @@ arrives. It is kept as a *fallback*, and then
 **Whether a pseudo-gradient may be merged** (`admission.py`) is checked when the learner announces
 it (to avoid a wasted upload), when it arrives, and for a fallback again before the merge. New
 versions can change the answer in between.
+
+Nothing here does I/O. Effects are collected in `out`, and carried out later. `out.notify` has a
+message sent to a learner, which includes the verdicts on its uploads (`news.py`).
 """
 
 from __future__ import annotations
@@ -46,15 +49,16 @@ class Intake:
         """Check the pseudo-gradients listed in a learner's report. Tell the learner immediately
         which ones won't be merged, so that it stops sending them, and which ones to send again.
         """
-        for fate in fates_of(self.state, self.settings, member):
+        for verdict in fates_of(self.state, self.settings, member):
             self.out.notify([member.name])
-            if fate.code != WANTED:  # it is refused, not just to be sent again
-                self.state.fragments[fate.fragment].last_refusal = fate.sentence
+            is_wanted_again = verdict.code == WANTED  # any other code is a refusal
+            if not is_wanted_again:
+                self.state.fragments[verdict.fragment].last_refusal = verdict.sentence
 
     def receive(self, pseudo_gradient: PseudoGradient, defect: str, member: Member) -> bool:
         """Keep or drop an upload. Returns whether it is a new answer to the fragment's open round.
 
-        `defect` says what is wrong with the upload's bytes, and is empty if they are fine.
+        `defect` is a code for what is wrong with the upload's bytes, and is empty if they are fine.
         """
         fragment, name = self.state.fragments[pseudo_gradient.fragment], member.name
         if fragment.has(pseudo_gradient.id):
@@ -63,21 +67,23 @@ class Intake:
             return False
         self._measure_arrival(fragment, pseudo_gradient, member)
 
-        # An earlier upload of this learner may be waiting, in the round or among the fallbacks.
-        round = fragment.round
-        waiting = round.arrived if round and name in round.arrived else fragment.fallback
-        previous = waiting.get(name)
+        previous = _waiting_upload(fragment, name)
         if reason := self._why_drop_upload(pseudo_gradient, defect, member, previous):
             self.drop(pseudo_gradient, reason)
             return False
         if previous is not None:
             self.drop(previous, _replaced_by(pseudo_gradient))
 
-        if round and pseudo_gradient.call == round.number and round.awaits(name):
-            fragment.fallback.pop(name, None)
+        round = fragment.round
+        answered_round = pseudo_gradient.call
+        if round and answered_round == round.number and round.awaits(name):
+            fragment.fallback.pop(name, None)  # that was `previous`
             round.arrive(name, pseudo_gradient)
             return True
-        waiting[name] = pseudo_gradient  # it replaces `previous`, or is a new fallback
+        if round and name in round.arrived:  # the learner has answered already: swap its answer
+            round.arrived[name] = pseudo_gradient
+        else:  # no open round has asked for it
+            fragment.fallback[name] = pseudo_gradient
         return False
 
     def _why_drop_upload(
@@ -107,14 +113,14 @@ class Intake:
         Late and refused pseudo-gradients are measured too. A call isn't measured if the learner
         hadn't trained yet, because it was still downloading the model.
         """
-        index = fragment.number
-        took_s = self.state.now_s - fragment.called_s(pseudo_gradient.call)
-        is_first_answer = (
-            pseudo_gradient.id.incarnation == member.incarnation
-            and pseudo_gradient.call > member.last_answered_round[index]
-        )
-        if is_first_answer and took_s >= 0:  # it is negative if that round was never called
-            member.last_answered_round[index] = pseudo_gradient.call
+        index, answered_round = fragment.number, pseudo_gradient.call
+        took_s = self.state.now_s - fragment.called_s(answered_round)
+        was_called = took_s >= 0  # `called_s` is infinity for a round that was never called
+        # A learner gets a new `incarnation` number each time it joins.
+        is_since_last_join = pseudo_gradient.id.incarnation == member.incarnation
+        is_first_answer = answered_round > member.last_answered_round[index]
+        if was_called and is_since_last_join and is_first_answer:
+            member.last_answered_round[index] = answered_round
             if member.tokens_at_last_call[index] > 0:
                 member.call_to_arrival_s = smooth(member.call_to_arrival_s, took_s)
 
@@ -135,11 +141,11 @@ class Intake:
         num_dropped = self.state.tally.dropped
         num_dropped[reason.code] = num_dropped.get(reason.code, 0) + 1
         if self._why_unmergeable(pseudo_gradient, fragment) is None:
-            # Remember the drop, so that a second upload of this pseudo-gradient is refused.
+            # A second upload of it would be accepted. Remember the drop, so that it is refused.
             member = self.state.roster.members[pseudo_gradient.id.learner]
             member.last_dropped_number[fragment.number] = pseudo_gradient.id.number
             member.dropped_why[fragment.number] = reason
-        if not fragment.has_merged(pseudo_gradient.id):
+        if not fragment.has_merged(pseudo_gradient.id):  # dropping a copy of merged work is normal
             fragment.last_refusal = reason.sentence
         self.out.add(fx.Discard(pseudo_gradient.id, pseudo_gradient.fragment, reason))
         self.out.notify([pseudo_gradient.id.learner])
@@ -155,9 +161,10 @@ class Intake:
     def drop_all_of(self, name: str, code: str, sentence: str) -> None:
         """Drop a learner's waiting pseudo-gradients, because it was lost or replaced."""
         for fragment in self.state.fragments:
-            pseudo_gradient = fragment.fallback.pop(name, None)
+            pseudo_gradient = _waiting_upload(fragment, name)
+            fragment.fallback.pop(name, None)
             if fragment.round is not None:
-                pseudo_gradient = fragment.round.arrived.pop(name, pseudo_gradient)
+                fragment.round.arrived.pop(name, None)
                 fragment.round.expected.pop(name, None)
             if pseudo_gradient is not None:
                 self.drop(pseudo_gradient, Reason(code, sentence))
@@ -174,6 +181,13 @@ class Intake:
         del self.state.fragments[smallest.fragment].fallback[smallest.id.learner]
         text = f"no memory left for {smallest.id}: give the syncer more memory"
         self.drop(smallest, Reason("memory", text))
+
+
+def _waiting_upload(fragment: Fragment, name: str) -> PseudoGradient | None:
+    """The learner's upload in the fragment's open round, or else its fallback, if it has one."""
+    if fragment.round is not None and name in fragment.round.arrived:
+        return fragment.round.arrived[name]
+    return fragment.fallback.get(name)
 
 
 def _replaced_by(pseudo_gradient: PseudoGradient) -> Reason:

@@ -100,10 +100,10 @@ class Workload(Protocol):
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
         """Grant a site the data that its newest report asks for."""
 
-    def finish_data(self, member: MemberView, with_ordered: bool, out: Recorder) -> None:
+    def finish_data(self, member: MemberView, count_unsaved: bool, out: Recorder) -> None:
         """Record which of a site's data has been merged into the model.
 
-        With `with_ordered`, merges that are ordered but not on disk yet count as done.
+        With `count_unsaved`, merges that are ordered but not on disk yet count as done.
         """
 
     def free_data(self, member: MemberView) -> None:
@@ -289,6 +289,6 @@ class RunView(Protocol):
     def needed_steps(self) -> int: ...  # the maximum over all fragments
     def trusted(self) -> Sequence[MemberView]: ...
     def joining(self) -> Mapping[str, Fields]: ...  # trusted sites' records not yet on disk
-    def has_quorum(self, settings: ProtocolSettings) -> bool: ...
+    def has_enough_sites(self, settings: ProtocolSettings) -> bool: ...
     def tokens_per_step(self, name: str) -> float: ...
-    def merged_step(self, name: str, with_ordered: bool) -> int: ...  # in every fragment
+    def merged_step(self, name: str, count_unsaved: bool) -> int: ...  # in every fragment

@@ -160,7 +160,7 @@ class JoinRequests:
                 f"{name}'s model doesn't match this run's ({report.layout}, {self.run.layout}): "
                 "the architecture or the frozen parameters differ",
             )
-        if reason := state.why_stopped(name, report.process):
+        if reason := state.why_barred(name, report.process):
             return reason  # the syncer has stopped this very process before
         if state.stopped_why and self._workload.is_listed(name):
             # This site was started with the others, but was still loading when they were stopped.

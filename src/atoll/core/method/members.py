@@ -59,7 +59,7 @@ class Members:
 
     def on_invited(self, event: ev.Invited) -> None:
         """Record whether a learner is a guest (untrusted). That can change with a new invite."""
-        self.state.invited(event)
+        self.state.update_guests(event)
         member = self.state.roster.present(event.learner)
         if member is not None:
             self._rounds.presence_changed(member)
@@ -97,7 +97,7 @@ class Members:
             # which could close every round early by leaving and rejoining.
             self._rounds.merge_work_of([old.name])
             # Its data counts as trained, although those merges aren't on disk yet.
-            self._workload.finish_data(old, with_ordered=True, out=self.out)
+            self._workload.finish_data(old, count_unsaved=True, out=self.out)
         self.state.name_claimants.pop(old.name, None)  # no process is waiting for the name now
         reason = self._departures.clean_up_life(
             old, REPLACED, f"process {process} joined under its name"

@@ -125,7 +125,7 @@ class MergeResults:
             self.state, self.run, self._workload, merge, event.digest, is_recovered=True
         )
         if merge.is_rollback:
-            self.state.rolled_back()
+            self.state.forget_all_members()
         if merge.version > 0:
             # The log doesn't say how many learners were live, so count the ones that were merged.
             self.state.tally.learners_live += len(merge.terms)

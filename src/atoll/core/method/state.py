@@ -11,12 +11,16 @@ the learners for their pseudo-gradients of it. A *member* is a learner that has 
 *guest* is one that isn't trusted. A *life* lasts from when a learner joins until it leaves, and its
 *incarnation* is its number.
 
-There are several lists of trusted sites:
+A member is *live* (training), *busy* (connected, but not stepping), *away* (disconnected or silent)
+or has *left* (`roster.py`). A *site* is the same as a learner here.
 
-    `joining`        admitted, but the record isn't on disk yet
-    `trusted`        live, busy or away, and trusted when they joined
-    `trusted_live`   live, and trusted now
-    `pausing`        busy with an announced pause, and trusted now
+Four methods list trusted sites. They differ for a site whose invite has changed since it joined:
+
+                     the site is                          it was trusted
+    `joining`        admitted, but not on disk yet        when it was admitted
+    `trusted`        live, busy or away                   when it joined
+    `trusted_live`   live                                 by its latest invite (not in `guests`)
+    `pausing`        busy, and has announced a pause      by its latest invite
 """
 
 from __future__ import annotations
@@ -70,6 +74,7 @@ class Record:
     """A decision that is being written to the log, and takes effect once it is on disk."""
 
     kind: str
+    """What was decided. For example, "incarnation" begins a learner's new life."""
     fields: dict[str, str]
 
 
@@ -170,7 +175,7 @@ class MethodState:
     from_newer_copy: dict[str, RefusedProcess] = field(default_factory=dict)
     """For each learner, a process that has seen a newer copy of the run (`join_requests.py`)."""
     stopped: dict[str, Reason] = field(default_factory=dict)
-    """Why each process was stopped, for the processes that may not join again (`bar`)."""
+    """The processes that are barred from joining again, each with the reason."""
     stopped_why: str = ""
     """Why all sites were stopped at the run's start, until the user starts them again."""
     stopped_problem: str = ""
@@ -215,13 +220,16 @@ class MethodState:
     # Statistics and stall detection.
     tally: Tally = field(default_factory=Tally)
     clocks: dict[str, Clocks] = field(default_factory=dict)
-    """The stall timers of each site that has joined as a trusted site, even if it has left."""
+    """The stall timers of each site that has joined as a trusted site, even if it has left. The
+    keys are also how `joined_as_trusted` knows those sites."""
     new_site_s: float = 0.0
     """When the newest site joined, or training began if that was later."""
 
     @property
     def needed_steps(self) -> int:
-        """The most steps that the links have needed for a recent round of any fragment."""
+        """The longest sync interval (steps between two merges of a fragment) that the network links
+        have needed recently.
+        """
         return max(fragment.needed_steps for fragment in self.fragments)
 
     def fragment(self, number: int) -> Fragment | None:
@@ -240,8 +248,8 @@ class MethodState:
                 self.trained_tokens = capped_sum(self.trained_tokens, new_tokens)
             member.tokens = tokens
 
-    def invited(self, event: Invited) -> None:
-        """Note whether a learner is a guest."""
+    def update_guests(self, event: Invited) -> None:
+        """Add a learner to `guests` or remove it, as its invite says."""
         if len(self.guests) >= REMEMBERED:  # bound the memory: forget guests that aren't here
             known = {*self.roster.members, *self.joining_processes}
             self.guests = {name: tokens for name, tokens in self.guests.items() if name in known}
@@ -270,21 +278,20 @@ class MethodState:
         """Whether one of these learners isn't a guest."""
         return any(name not in self.guests for name in names)
 
-    def has_quorum(self, settings: ProtocolSettings) -> bool:
+    def has_enough_sites(self, settings: ProtocolSettings) -> bool:
         """Whether there are enough trusted learners for any work to be merged.
 
         Learners that are busy count too, as do those that have left but have work waiting.
         """
-        if (
-            settings.on_quorum_loss == "degrade"
-            or self.schedule.num_trusted_live >= settings.quorum
-        ):
+        if settings.on_quorum_loss == "degrade":  # the run merges with however few it has
             return True
-        here = [name for name, member in self.roster.members.items() if member.state != AWAY]
-        return len([name for name in here if name not in self.guests]) >= settings.quorum
+        if self.schedule.num_trusted_live >= settings.quorum:  # avoids a pass over all members
+            return True
+        not_away = [name for name, member in self.roster.members.items() if member.state != AWAY]
+        return len([name for name in not_away if name not in self.guests]) >= settings.quorum
 
     def joining(self) -> dict[str, dict[str, str]]:
-        """The records of the trusted sites whose new lives aren't on disk yet, by name."""
+        """The trusted sites whose new lives aren't on disk yet, each with its record's fields."""
         lives = (record.fields for record in self.pending.values() if record.kind == "incarnation")
         return {fields["learner"]: fields for fields in lives if "guest" not in fields}
 
@@ -292,24 +299,25 @@ class MethodState:
         """The tokens in a learner's step, capped at the usual number until its first merge."""
         member = self.roster.members[name]
         claimed = member.tokens / max(1, member.step)
-        return member.step_tokens or min(claimed, self.usual_step.tokens or claimed)
+        if member.step_tokens:  # known from its last merged pseudo-gradient
+            return member.step_tokens
+        return min(claimed, self.usual_step.tokens or claimed)
 
-    def merged_step(self, name: str, with_ordered: bool) -> int:
+    def merged_step(self, name: str, count_unsaved: bool) -> int:
         """The step up to which a learner's work is merged into every fragment.
 
-        With `with_ordered`, merges that are still under way count as done.
+        With `count_unsaved`, merges that have begun but aren't on disk yet count as done.
         """
         member = self.roster.members[name]
-        steps = []
+        step_of_each_fragment = []
         for fragment in self.fragments:
-            merging = fragment.merge.terms if fragment.merge and with_ordered else ()
-            at_steps = [
-                term.pseudo_gradient.at_step
-                for term in merging
-                if term.pseudo_gradient.id.incarnation == member.incarnation
-            ]
-            steps.append(max([member.merged_up_to_step.get(fragment.number, 0), *at_steps]))
-        return min(steps)
+            step = member.merged_up_to_step.get(fragment.number, 0)
+            if count_unsaved and fragment.merge:
+                for term in fragment.merge.terms:  # one for each pseudo-gradient being merged
+                    if term.pseudo_gradient.id.incarnation == member.incarnation:
+                        step = max(step, term.pseudo_gradient.at_step)
+            step_of_each_fragment.append(step)
+        return min(step_of_each_fragment)
 
     def is_asked_for_initial(self, member: Member) -> bool:
         """Whether this learner should send its weights as version 0."""
@@ -320,11 +328,11 @@ class MethodState:
         """Whether a newer process has taken over this process's name."""
         return process_key(name, process) in self.replaced
 
-    def bar(self, member: Member, reason: Reason) -> None:
+    def bar_from_rejoining(self, member: Member, reason: Reason) -> None:
         """Don't let this member's process join again."""
         remember(self.stopped, process_key(member.name, member.process), reason)
 
-    def why_stopped(self, name: str, process: str) -> Reason | None:
+    def why_barred(self, name: str, process: str) -> Reason | None:
         """Why this process was barred from joining again; None if it wasn't."""
         return self.stopped.get(process_key(name, process))
 
@@ -333,7 +341,7 @@ class MethodState:
         self.schedule.remove(member.name)
         del self.roster.members[member.name]
 
-    def rolled_back(self) -> None:
+    def forget_all_members(self) -> None:
         """End every life after a rollback. Unmerged work is based on the abandoned model, and may
         be what ruined it. The learners notice that their lives have ended, rejoin, and download the
         older model.

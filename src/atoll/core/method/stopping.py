@@ -95,7 +95,7 @@ class SiteStopper:
 
         With the code `LOST` its uploaded work is dropped, and with `LEFT` it may still be merged.
         """
-        self.state.bar(member, reason)
+        self.state.bar_from_rejoining(member, reason)
         send_refusal(self.state, self.out, member.name, member.process, member.incarnation, reason)
         member.report = replace(member.report, is_done=False)  # its loop hasn't reached its end
         self._departures.depart(

@@ -86,14 +86,16 @@ def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> Non
         out.record("lease", fields, reason, wait=True)
 
 
-def end_leases(state: WorkloadState, member: MemberView, with_ordered: bool, out: Recorder) -> None:
+def end_leases(
+    state: WorkloadState, member: MemberView, count_unsaved: bool, out: Recorder
+) -> None:
     """Log as done each lease of this site whose work is merged into every fragment.
 
-    If `with_ordered`, merges that have been started but not yet saved count too.
+    If `count_unsaved`, merges that have been started but not yet saved count too.
     """
     if not state.leases.held_by(member.incarnation):
         return
-    step = state.view.merged_step(member.name, with_ordered)
+    step = state.view.merged_step(member.name, count_unsaved)
     for lease in state.leases.merged_by(member.incarnation, step):
         reason = Reason("read", f"lease {lease.number} is merged into every fragment")
         out.record("read", fields_of(lease), reason, wait=False)

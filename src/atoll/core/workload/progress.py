@@ -59,7 +59,7 @@ def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
     """Compute the run's progress again, and which sites are *resting*: stopped until needed."""
     merged_by_fragment = [fragment.merged_length for fragment in state.view.fragments]
     state.trained_work = run.mean_over_fragments(merged_by_fragment)
-    if state.view.has_quorum(settings):  # otherwise there are too few sites to merge anything
+    if state.view.has_enough_sites(settings):  # otherwise there are too few sites to merge anything
         state.trained_work += state.unmerged_work
     count = ledger.count(state, settings, run)
     state.fraction_trained = fraction_of_run(count.trained, count, state, run)

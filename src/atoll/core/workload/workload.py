@@ -93,8 +93,8 @@ class JobWorkload:
         orders.grant_leases(self.state, member, out)
         orders.record_stream_position(self.state, self.settings, member, out)
 
-    def finish_data(self, member: MemberView, with_ordered: bool, out: Recorder) -> None:
-        orders.end_leases(self.state, member, with_ordered, out)
+    def finish_data(self, member: MemberView, count_unsaved: bool, out: Recorder) -> None:
+        orders.end_leases(self.state, member, count_unsaved, out)
 
     def free_data(self, member: MemberView) -> None:
         self.state.leases.give_back(member.incarnation)

@@ -21,7 +21,7 @@ def refuse_taken(path: Path, option: str) -> None:
 
 
 @contextmanager
-def whole_folder(path: Path, option: str) -> Iterator[Path]:
+def atomic_folder(path: Path, option: str) -> Iterator[Path]:
     """Create the folder `path` atomically.
 
     Yields a temporary folder, which is synced to disk and renamed to `path` if the block ends

@@ -30,7 +30,7 @@ from torch import Tensor
 
 from atoll.common.protocol.model_files import BASE, ModelFiles
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.new_folder import whole_folder
+from atoll.launcher.config.new_folder import atomic_folder
 from atoll.launcher.model.base_model import frozen_tensors
 from atoll.launcher.model.export_readme import how_to_load, readme_text
 from atoll.launcher.model.parameters import LazyTensors, MovedOnError, Parameters
@@ -86,14 +86,17 @@ def write_model(
     torch.set_num_threads(1)  # while training runs, more threads would mostly wait for each other
     files = parameters.files  # the configuration and the tokenizer
     frozen_digests = parameters.layout.frozen_digests
-    base_name = base or files.base
-    with whole_folder(out, "--out") as folder:
+    reported_base = files.base
+    base_name = base or reported_base
+    with atomic_folder(out, "--out") as folder:
         weight_format = choose_format(files, bool(frozen_digests), base, partial)
+        # Not the same as `partial`: the format is also partial if no base model can be looked up.
         is_partial = weight_format is WeightFormat.PARTIAL
         is_whole = not (is_partial or weight_format.is_adapter)
         tensors: Iterable[tuple[str, Tensor]] = parameters.tensors.items()
         if is_whole and frozen_digests:  # the base model first, so that a wrong one fails early
-            tensors = chain(frozen_tensors(frozen_digests, files.base, base), tensors)
+            frozen = frozen_tensors(frozen_digests, recorded=reported_base, chosen=base)
+            tensors = chain(frozen, tensors)
 
         _write_library_files(folder, files, base_name)
         _write_tensors(folder, tensors, files, weight_format)
@@ -172,7 +175,8 @@ def _write_tensors(
     Only sentence-transformers has subfolders, for small layers such as `2_Dense`.
     """
     max_shard_bytes = math.inf if weight_format.is_adapter else SHARD_BYTES
-    main_weights = ShardWriter(folder, weight_format.value, max_shard_bytes)
+    file_stem = weight_format.value
+    main_weights = ShardWriter(folder, file_stem, max_shard_bytes)
     by_subfolder: dict[str, dict[str, Tensor]] = {}
     for name_in_run, tensor in tensors:
         name = files.names.get(name_in_run, name_in_run)

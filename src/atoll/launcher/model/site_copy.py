@@ -23,15 +23,15 @@ from torch import Tensor
 
 from atoll.common.protocol.sanitize import model_files_in
 from atoll.launcher.model.parameters import LazyTensors, NotPublishedError, Parameters
-from atoll.learner.distributed.division import Box, Division, Placed
+from atoll.learner.distributed.division import Box, Division
 from atoll.learner.distributed.saved_shard import (
     DESCRIPTION,
     READ_ERRORS,
     ShardDescription,
-    about_shard,
     fragment_file,
     read_fragment,
-    share_done_in,
+    saved_progress,
+    shard_identity,
 )
 from atoll.tensors import Layout, TensorSpec
 
@@ -44,32 +44,38 @@ class _Shard(NamedTuple):
 
 
 class _StoredSlice(NamedTuple):
-    """Where a slice of a tensor is stored: at offset `start + placed.at` of the values in `file`.
-
-    `box` is the region of the tensor that the process held.
-    """
+    """Where a slice of a tensor is stored, and where in the tensor it belongs."""
 
     file: Path
-    start: int
-    placed: Placed
+    in_file: range
+    """The indices in the file's "values" that contain the slice."""
+    mask: Tensor | None
+    """Which of those values are the slice's. None if all of them are."""
     box: Box
+    """The rectangular part of the tensor that the process held, such as some of its rows."""
+    in_box: range
+    """The slice's indices in the flattened `box`."""
 
 
 def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = False) -> Parameters:
     """Assemble the model from the folders of a site's processes. Raises NotPublishedError.
 
-    With `run_id`, folders of other runs are ignored.
+    With `run_id`, folders of other runs are ignored. With `fp32`, tensors aren't cast to the dtypes
+    in which they were trained.
     """
     try:
         shards = _newest_shards(folders, run_id)
         first = shards[0].description
         layout = Layout.from_dict(first.layout)
         division = Division(layout, [shard.description.boxes for shard in shards])
-        versions, slices = _check_shards([shard.folder for shard in shards], division, first.run_id)
+        folders_by_rank = [shard.folder for shard in shards]
+        versions = _verified_versions(folders_by_rank, division, first.run_id)
+        slices = _locate_slices(folders_by_rank, division)
+        # The configuration and the tokenizer are sanitized as if the site had uploaded them.
         files = model_files_in(msgspec.json.encode(first.files))
         fragments = range(layout.num_fragments)
         first_files = [fragment_file(shards[0].folder, fragment) for fragment in fragments]
-        share_done = max(map(share_done_in, first_files))
+        progress = max(map(saved_progress, first_files))  # the files are saved at different times
     except READ_ERRORS as error:
         raise NotPublishedError(str(error)) from error
     specs = {spec.name: spec for spec in layout.tensors}
@@ -80,7 +86,7 @@ def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = Fal
         return _read_tensor(specs[name], slices[name]).to(dtype)
 
     tensors = LazyTensors(specs, read)
-    return Parameters(first.run, layout, tensors, versions, "site's copy", files, share_done)
+    return Parameters(first.run, layout, tensors, versions, "site's copy", files, progress)
 
 
 def _newest_shards(folders: Sequence[Path], run_id: str | None) -> list[_Shard]:
@@ -105,42 +111,50 @@ def _newest_shards(folders: Sequence[Path], run_id: str | None) -> list[_Shard]:
     return [by_rank[rank] for rank in range(num_processes)]
 
 
-def _check_shards(
-    folders: Sequence[Path], division: Division, run_id: str
-) -> tuple[tuple[int, ...], dict[str, list[_StoredSlice]]]:
-    """Verify all files. Returns each fragment's version, and where each tensor is stored."""
-    versions: dict[int, tuple[int, str]] = {}  # as `read_fragment` returns them, number first
-    slices: dict[str, list[_StoredSlice]] = {spec.name: [] for spec in division.layout.tensors}
+def _verified_versions(folders: Sequence[Path], division: Division, run_id: str) -> tuple[int, ...]:
+    """Verify all files, and return each fragment's version. `folders` is in order of rank."""
+    seen: dict[int, tuple[int, str]] = {}  # each fragment's version and digest at rank 0
     for rank, folder in enumerate(folders):
-        expected_metadata = about_shard(run_id, division, rank)
-        for fragment, portions in enumerate(division.portions(rank)):
-            file = fragment_file(folder, fragment)
+        identity = shard_identity(run_id, division, rank)
+        for fragment in range(division.layout.num_fragments):
             try:
-                _, version = read_fragment(file, expected_metadata)
+                _, (version, digest) = read_fragment(fragment_file(folder, fragment), identity)
             except READ_ERRORS as error:
                 raise ValueError(f"fragment {fragment} of process {rank}: {error}") from error
-            if versions.setdefault(fragment, version) != version:
+            if seen.setdefault(fragment, (version, digest)) != (version, digest):
                 raise ValueError(f"its processes have different versions of fragment {fragment}")
-            start = 0
+    return tuple(version for version, _ in seen.values())
+
+
+def _locate_slices(folders: Sequence[Path], division: Division) -> dict[str, list[_StoredSlice]]:
+    """Where the slices of each tensor are stored, by its name. `folders` is in order of rank."""
+    slices: dict[str, list[_StoredSlice]] = {spec.name: [] for spec in division.layout.tensors}
+    for rank, folder in enumerate(folders):
+        for fragment, portions in enumerate(division.portions(rank)):
+            portion_start = 0
             for portion in portions:
-                for placed in portion.placed:
-                    name = placed.slice.name
-                    slices[name].append(
-                        _StoredSlice(file, start, placed, division.boxes[rank][name])
+                for placed in portion.placed:  # a slice, with its offset `at` in the portion
+                    name, start = placed.slice.name, portion_start + placed.at
+                    stored = _StoredSlice(
+                        file=fragment_file(folder, fragment),
+                        in_file=range(start, start + placed.numel),
+                        mask=placed.mask,
+                        box=division.boxes[rank][name],
+                        in_box=range(placed.slice.start, placed.slice.stop),
                     )
-                start += portion.size
-    return tuple(version for version, _ in versions.values()), slices
+                    slices[name].append(stored)
+                portion_start += portion.size
+    return slices
 
 
 def _read_tensor(spec: TensorSpec, slices: list[_StoredSlice]) -> Tensor:
     """Read a tensor's values from the files that hold them."""
     flat = torch.empty(spec.numel, dtype=torch.float32, device="cpu")
-    for path, start, placed, box in slices:
+    for path, in_file, mask, box, in_box in slices:
         with safe_open(path, "pt") as file:
-            at = start + placed.at
-            values = file.get_slice("values")[at : at + placed.numel]
-        if placed.mask is not None:  # the range also has values that aren't this process's
-            values = values[placed.mask]
-        indices_in_box = torch.arange(placed.slice.start, placed.slice.stop, device="cpu")
-        flat[box.position(indices_in_box)] = values
+            values = file.get_slice("values")[in_file.start : in_file.stop]
+        if mask is not None:
+            values = values[mask]
+        indices_in_tensor = box.position(torch.arange(in_box.start, in_box.stop, device="cpu"))
+        flat[indices_in_tensor] = values
     return flat.view(spec.shape)

@@ -69,7 +69,7 @@ class ShardDescription(msgspec.Struct, frozen=True):
     """The config and tokenizer files for exporting the model."""
 
 
-def about_shard(run_id: str, division: Division, rank: int) -> str:
+def shard_identity(run_id: str, division: Division, rank: int) -> str:
     """A string that identifies a run and one process's shard of its model."""
     return f"{run_id} {division.fingerprint(rank)}"
 
@@ -81,7 +81,7 @@ def fragment_file(folder: Path, fragment: int) -> Path:
 
 def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
     """A file's values, and their version and digest. Raises one of `READ_ERRORS`, also if it wasn't
-    written for the run and shard that `about` identifies (`about_shard`).
+    written for the run and shard that `about` identifies (`shard_identity`).
     """
     with safe_open(path, "pt") as file:
         metadata = file.metadata() or {}
@@ -94,7 +94,7 @@ def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
     return values, (version, digest)
 
 
-def share_done_in(path: Path) -> float:
+def saved_progress(path: Path) -> float:
     """The run's progress, from 0 to 1, when this file was written. Raises one of `READ_ERRORS`."""
     with safe_open(path, "pt") as file:
         return float((file.metadata() or {}).get("share_done", 1.0))
@@ -118,7 +118,7 @@ def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
 class SavedShard:
     """Saves the shard `values` in `folder`, and loads it from there. Does nothing without a folder.
 
-    `values` has one flat float32 tensor for each fragment. `about` comes from `about_shard`, and a
+    `values` has one flat float32 tensor for each fragment. `about` is the `shard_identity`, and a
     file is only loaded if it has the same. `machine_bytes` is the size of all shards on the site's
     fullest machine, which determines how often a fragment may be saved. `share_done` returns the
     run's progress from 0 to 1, which is recorded in each file.

@@ -23,7 +23,7 @@ from atoll.learner.distributed.model_access import ModelAccess
 from atoll.learner.distributed.model_backup import ModelBackup
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone, Ranks
-from atoll.learner.distributed.saved_shard import SavedShard, about_shard
+from atoll.learner.distributed.saved_shard import SavedShard, shard_identity
 from atoll.learner.distributed.shard import ModelShard
 from atoll.learner.distributed.weights import Weights
 from atoll.tensors import Layout
@@ -86,7 +86,7 @@ def operations_for(
     shard = ModelShard(portions, model.dtypes, FASTEST)
     saved = SavedShard(
         folder,
-        about_shard(run_id, division, ranks.rank),
+        shard_identity(run_id, division, ranks.rank),
         shard.values,
         share_done=lambda: channel.progress.share_done,
         machine_bytes=max(

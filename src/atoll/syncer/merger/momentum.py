@@ -1,12 +1,12 @@
 """Stores the outer optimizer's momentum, which is a merger's only state.
 
-It is one bf16 number per parameter, and includes the error feedback (`kernels.Rates`). It is kept
-per *tile*, a chunk of a fragment.
+It is one bf16 number per parameter, and includes what compression has rounded away so far (error
+feedback). It is kept per *tile*, a chunk of a fragment of the model.
 
-It is a cache. Each tile's state is labelled with the increment (the result of a merge) that it
-belongs to, and is only used if the log has that increment. Otherwise the merger rebuilds it. This
-one rule covers a restart, a rollback, a merge that failed halfway, and one that was never
-committed.
+It is a cache. A merge *labels* each tile's momentum with the unique name of the version that it
+writes. The next merge only uses that momentum if it builds on that very version. Otherwise the
+merger rebuilds it. This one rule covers a restart, a rollback, a merge that failed halfway, and one
+that was never committed.
 
 Tiles stay in memory until `memory_bytes` is used up. The remaining tiles go to a temporary file.
 """
@@ -50,6 +50,7 @@ class OuterMomentum:
         self._has_warned = False
         self._lock = threading.Lock()
         self._local = threading.local()
+        """Holds each thread's `_buffer`, as `pages`."""
 
     def take(self, fragment: int, tile: Tile, label: str) -> tuple[Tensor, bool]:
         """Return a tile's momentum, and whether it is valid for this label. Update it in place, and
@@ -101,7 +102,9 @@ class OuterMomentum:
         return offset
 
     def _buffer(self, tile: Tile) -> memoryview:
-        """This thread's buffer for a tile that is stored in the file."""
+        """This thread's buffer for a tile that is stored in the file. `mapped` allocates with mmap,
+        so the buffer is aligned to pages.
+        """
         if len(getattr(self._local, "pages", b"")) < _pages_bytes(tile):
             self._local.pages = mapped(_pages_bytes(tile))
         return memoryview(self._local.pages)[: _pages_bytes(tile)]

@@ -55,6 +55,7 @@ class LogDamaged(StoreError):
 
     def __init__(self, name: str, reason: str) -> None:
         self.what = f"{name} is damaged: {reason}"
+        """The message without its advice."""
         super().__init__(
             f"{self.what}. Nothing was changed. Restore the file in state/RUN from a backup. If "
             "there is none, move state/RUN/log elsewhere to continue from the last snapshot. "
@@ -63,7 +64,10 @@ class LogDamaged(StoreError):
 
 
 class TileDamaged(StoreError):
-    """A file with the model's values is damaged or missing, and parity can't restore it."""
+    """A file with the model's values is damaged or missing, and can't be restored.
+
+    A version's parity file can make up for one such file, but not for two.
+    """
 
     retryable = False
 
@@ -80,8 +84,8 @@ class OtherVersion(StoreError):
 
     retryable = False
 
-    def __init__(self, name: str, refused: str) -> None:
-        super().__init__(f"the run ({name}) {refused}")
+    def __init__(self, name: str, why_unreadable: str) -> None:
+        super().__init__(f"the run ({name}) {why_unreadable}")
 
 
 class Fenced(StoreError):
@@ -89,12 +93,13 @@ class Fenced(StoreError):
 
     retryable = False
 
-    def __init__(self, winner: str, by_rollback: bool = False) -> None:
+    def __init__(self, details: str, by_rollback: bool = False) -> None:
         super().__init__(
-            f"another syncer has taken over this run, or the run was moved ({winner}). "
+            f"another syncer has taken over this run, or the run was moved ({details}). "
             "Stopping; nothing is lost"
         )
         self.by_rollback = by_rollback
+        """Whether the other process is `atoll rollback`, which gives the run back afterwards."""
 
 
 class RunNotFound(StoreError):
