@@ -346,5 +346,5 @@ def _processes(campaign: Campaign) -> Iterator[tuple[str, str, int]]:
     yield "launcher", "launcher", os.getpid()
     yield "links", "links", campaign.links.pid
     for name in campaign.session.launch.known.parts:
-        if pid := pid_of(campaign.orders, name):
+        if pid := pid_of(campaign.orders_folder, name):
             yield "syncer" if name == "syncer" else "learner", name, pid

@@ -84,7 +84,7 @@ def tables_of(settings: SyncerSettings) -> dict[str, Any]:
     """The tables from which `settings_from` makes these settings."""
     tables: dict[str, Any] = msgspec.to_builtins(settings)
     del tables["run"]["layout"], tables["auto_keys"]
-    merge = settings.numbers()["merge"]
+    merge = settings.fixed_values()["merge"]
     return {**tables, "outer": merge.pop("outer"), "merge": merge}
 
 

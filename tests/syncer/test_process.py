@@ -43,7 +43,7 @@ def test_syncer_prints_its_address_and_stops_at_sigterm(tmp_path: Path) -> None:
 
 def test_syncer_waits_if_the_disk_is_full_at_its_start(tmp_path: Path) -> None:
     settings = settings_of()
-    begin_run(blobs_of(tmp_path / "runs", RUN), RUN, settings.numbers())
+    begin_run(blobs_of(tmp_path / "runs", RUN), RUN, settings.fixed_values())
     full = tmp_path / DISK_FULL
     full.touch()
     with running(syncer(tmp_path, settings, "--chaos-dir", str(tmp_path))) as process:

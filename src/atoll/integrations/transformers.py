@@ -16,10 +16,14 @@ The callback passes the Trainer's calls on to an `atoll.Site`, its connection to
                       if the Trainer is about to evaluate or save. `on_epoch_end` pauses likewise
     on_train_end      `close` sends the remaining work
 
+Steps are counted in three ways:
+
+    the config's    `_config_steps`: how many steps the Trainer would take without Atoll
+    the run's       the work of all sites together. Loggers and the progress bar are shown these
+    this site's     `state.global_step`, which stays as it is, because resuming depends on it
+
 `atoll run` adds the callback to an unedited script, and calls `continue_curves`
 (`learner/unedited/hooks.py`).
-
-`state.global_step` stays the count of this site's own steps, because resuming depends on it.
 """
 
 from __future__ import annotations
@@ -89,6 +93,7 @@ LoopValuesFor = Callable[[Any], Any]
 """Calls the original `Trainer.set_initial_training_values` with the given `TrainingArguments`. The
 result is a tuple that sizes the loop: its first item is the number of epochs, and its last is
 `max_steps`."""
+MAX_STEPS_INDEX = -1
 
 log = logging.getLogger("atoll.learner")
 
@@ -107,8 +112,9 @@ class AtollCallback(TrainerCallback):
         options: atoll.SiteOptions | None = None,
     ):
         self._site = atoll.Site(invite, name, options, LIBRARY)
-        self._scheduler_maker: Any = None
-        """The Trainer, if it has created its scheduler itself and so can create another."""
+        self._trainer_to_reschedule: Any = None
+        """The Trainer, which can create a new scheduler when the run's length changes. None if the
+        script has supplied its own scheduler."""
         self._config_steps = 0
         """The steps that the Trainer would take without Atoll."""
         self._scheduled_steps = 0
@@ -125,33 +131,40 @@ class AtollCallback(TrainerCallback):
         return self._site.learner
 
     def prepare(
-        self, trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: LoopValuesFor
+        self, trainer: Trainer, args: Any, loader: DataLoader[Any], loop_values_for: LoopValuesFor
     ) -> Any:
         """Describe the job to the run and divide the accumulation, before the Trainer's loop.
 
         This runs in place of `Trainer.set_initial_training_values`, and returns the same tuple,
         changed so that the loop never ends by itself.
         """
-        self._undo.close()  # the Trainer tries again if it has run out of memory
+        # After running out of memory, the Trainer calls this again. Start from its own arguments.
+        self._undo.close()
         check_names(trainer)
-        values = values_for(args)
+        values = loop_values_for(args)
         if type(values) is not tuple:
             raise LIBRARY.changed("set_initial_training_values doesn't return a tuple")
-        self._config_steps = values[-1]
-        assignment = self._site.assign(_job_of(trainer, args, loader, values_for))
+        self._config_steps = values[MAX_STEPS_INDEX]
+        assignment = self._site.assign(_job_of(trainer, args, loader, loop_values_for))
+        self._apply_assignment(args, assignment)
+        # A scheduler that exists already is the script's, or is from this Trainer's last training.
+        makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer_to_reschedule
+        self._trainer_to_reschedule = trainer if makes_scheduler else None
+        self._wrap_methods(trainer)
+        return _endless_loop_values(args, loop_values_for, assignment.division, self._config_steps)
+
+    def _apply_assignment(self, args: Any, assignment: atoll.Assignment) -> None:
+        """Change the Trainer's arguments, so that it does this site's part of the job."""
         own_accumulation = args.gradient_accumulation_steps
         self._undo.callback(setattr, args, "gradient_accumulation_steps", own_accumulation)
         args.gradient_accumulation_steps = assignment.accumulation
-        if assignment.reading != "own":  # the sites divide the samples among them
-            args.ignore_data_skip = True  # the run knows which samples have been read
-        # A scheduler that exists already is the script's, or is from this Trainer's last training.
-        makes_scheduler = trainer.lr_scheduler is None or trainer is self._scheduler_maker
-        self._scheduler_maker = trainer if makes_scheduler else None
-        self._wrap_methods(trainer)
-        return _endless_loop_values(args, values_for, assignment.division, self._config_steps)
+        sites_divide_samples = assignment.reading != "own"
+        if sites_divide_samples:  # don't skip batches on resuming: the run knows what has been read
+            args.ignore_data_skip = True
 
     def _wrap_methods(self, trainer: Trainer) -> None:
         """Count the Trainer's batches, and let its loggers and progress bar see the run's step."""
+        # `atoll.wrap` replaces a method. The wrapper gets the original as its first argument.
         atoll.wrap(trainer, "training_step", self._training_step)
         atoll.wrap(trainer.callback_handler, "on_log", self._log_at_run_step)
         for callback in trainer.callback_handler.callbacks:
@@ -174,8 +187,9 @@ class AtollCallback(TrainerCallback):
         """Wraps `CallbackHandler.on_log` to use the run's step, and to add Atoll's own metrics."""
         if self._site.has_joined:  # the Trainer may evaluate before it trains
             state = self._with_run_step(state)
-            if rest and isinstance(rest[-1], dict):  # the metrics to log
-                rest[-1].update(self._site.figures)
+            logs = rest[-1] if rest else None  # the call is `on_log(args, state, control, logs)`
+            if isinstance(logs, dict):
+                logs.update(self._site.figures)  # such as `run_progress`
         return original(args, state, *rest, **more)
 
     def _show_run_in_bar(
@@ -223,6 +237,7 @@ class AtollCallback(TrainerCallback):
         self._site.watch(model)  # counts the tokens that go into it
         self._site.share(train_dataloader)
         self._scheduled_steps = state.max_steps
+        # From now on, the scheduler follows the run's progress instead of this site's steps.
         atoll.lr_by_progress(lr_scheduler, state.max_steps)
 
     def on_step_begin(
@@ -231,11 +246,12 @@ class AtollCallback(TrainerCallback):
         """Put this learner's own latest work back into the model, and follow the run's length."""
         self._site.resume()
         length = self.learner.run_steps or self._config_steps  # `run_steps` is 0 for a token budget
-        # The Trainer stops itself at `max_steps`, and this step ends at `global_step + 1`.
+        # Only the run may end training. The Trainer would stop at `max_steps`, so keep that beyond
+        # the end of this step, which is `global_step + 1`.
         state.max_steps = max(length, state.global_step + 2)
-        if length != self._scheduled_steps and self._scheduler_maker is not None:
+        if length != self._scheduled_steps and self._trainer_to_reschedule is not None:
             self._scheduled_steps = length
-            _reschedule(self._scheduler_maker, length)
+            _reschedule(self._trainer_to_reschedule, length)
 
     def on_step_end(
         self,
@@ -251,7 +267,8 @@ class AtollCallback(TrainerCallback):
         is_running = self._site.step(loss=loss, applied=applied)
         if not is_running:
             control.should_training_stop = True
-            if self.learner.why_over:  # empty if a signal, such as SIGTERM, has stopped the site
+            is_stopped_by_signal = not self.learner.why_over  # such as SIGTERM
+            if not is_stopped_by_signal:
                 # Evaluate and save, as the Trainer does after its own last step.
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
@@ -337,34 +354,39 @@ def _patch_trainer_class() -> None:
         raise atoll.JoinError("AtollCallback needs transformers 4.50 or newer: upgrade it")
     LIBRARY.require(Trainer, "set_initial_training_values")
 
-    def values(
+    def set_initial_training_values(
         original: Any, trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any
     ) -> Any:
-        def values_for(arguments: Any) -> Any:
+        def loop_values_for(arguments: Any) -> Any:
             return original(trainer, arguments, dataloader, *more, **options)
 
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, AtollCallback):
-                return callback.prepare(trainer, args, dataloader, values_for)
-        return values_for(args)
+                return callback.prepare(trainer, args, dataloader, loop_values_for)
+        return loop_values_for(args)
 
-    atoll.wrap(Trainer, "set_initial_training_values", values)
+    atoll.wrap(Trainer, "set_initial_training_values", set_initial_training_values)
 
 
 def _endless_loop_values(
-    args: Any, values_for: LoopValuesFor, division: int, config_steps: int
+    args: Any, loop_values_for: LoopValuesFor, division: int, config_steps: int
 ) -> tuple[Any, ...]:
-    """The values for a loop with `ENDLESS_EPOCHS`, and the config's own `max_steps`."""
-    # For a stream without a length, the Trainer makes an epoch `max_steps` steps long. This site
-    # needs `division` smaller steps for each step of the config, so lengthen that epoch.
+    """The values for a loop with `ENDLESS_EPOCHS`, and the config's own `max_steps`.
+
+    `division` is the factor by which the batch was divided: this site takes that many smaller steps
+    for each step of the config.
+    """
+    # For a stream without a length, the Trainer makes an epoch `max_steps` steps long. Lengthen
+    # that epoch, so that it has as many samples as before.
     longer = copy(args)
     if args.max_steps > 0:
         longer.max_steps *= division
-    return (ENDLESS_EPOCHS, *values_for(longer)[1:-1], config_steps)
+    _num_epochs, *other_values, _max_steps = loop_values_for(longer)
+    return (ENDLESS_EPOCHS, *other_values, config_steps)
 
 
 def _job_of(
-    trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: LoopValuesFor
+    trainer: Trainer, args: Any, loader: DataLoader[Any], loop_values_for: LoopValuesFor
 ) -> atoll.Job:
     """Describe the training as it would be on one machine."""
     data = replace(atoll.data_of(loader), batch_size=args.train_batch_size)
@@ -376,7 +398,7 @@ def _job_of(
     if args.max_steps <= 0:  # with sequence parallelism, an epoch has more batches than the loader
         one_epoch = copy(args)
         one_epoch.num_train_epochs = one_epoch.gradient_accumulation_steps = 1
-        batches_per_epoch = values_for(one_epoch)[-1]  # `max_steps`, with one batch per step
+        batches_per_epoch = loop_values_for(one_epoch)[MAX_STEPS_INDEX]  # one batch per step
         data = replace(data, num_batches=batches_per_epoch)
     return atoll.Job(
         data,
@@ -433,6 +455,7 @@ def _reschedule(trainer: Trainer, num_steps: int) -> None:
     scheduler = trainer.lr_scheduler
     if not isinstance(scheduler, LambdaLR):
         return  # `lr_by_progress` stretches other schedulers instead
+    # Let the Trainer build a new scheduler, and move its curve into the old one.
     trainer.lr_scheduler = None
     trainer.create_scheduler(num_training_steps=num_steps, optimizer=scheduler.optimizer)
     scheduler.lr_lambdas = trainer.lr_scheduler.lr_lambdas

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 
 from atoll.core.arithmetic import ceil_div
 from atoll.core.workload.lease_reader import LeaseReader
-from atoll.core.workload.leases import MOST_AHEAD
+from atoll.core.workload.leases import MOST_IN_RESERVE
 from atoll.core.workload.order import EpochOrder
 from atoll.learner.channel import Channel
 from atoll.learner.errors import DataError
@@ -88,7 +88,7 @@ class SharedSamples:
         """From now on, ask for enough leases in advance to cover `num_samples`."""
         samples_per_lease = self._channel.progress.lease_items
         num_leases = ceil_div(num_samples, samples_per_lease)
-        self.num_ahead = min(MOST_AHEAD, 1 + num_leases)
+        self.num_ahead = min(MOST_IN_RESERVE, 1 + num_leases)
 
     def has_reserve(self) -> bool:
         """Whether the leases that `reserve` asked for have arrived."""
@@ -126,7 +126,7 @@ class SharedSamples:
         if not self.is_leased or self._channel.progress.must_stop:  # no leases are expected
             return
         if is_repeating and not self._is_repeating:
-            self.num_ahead = min(MOST_AHEAD, 2 * self.num_ahead)
+            self.num_ahead = min(MOST_IN_RESERVE, 2 * self.num_ahead)
             trouble = self._channel.trouble  # why the syncer is unreachable, if it is
             log.log(
                 logging.WARNING if trouble else logging.INFO,

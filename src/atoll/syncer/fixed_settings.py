@@ -1,7 +1,7 @@
 """Refuses to continue a run if a setting that its log depends on has changed.
 
 These *fixed settings* are the number of fragments and how they are merged. The log stores them when
-the run begins. `SyncerSettings.numbers` returns the current ones in the same form:
+the run begins. `SyncerSettings.fixed_values` returns the current ones in the same form:
 
     {"P": ..., "merge": {"rule": ..., "outer": {"lr": ..., "momentum": ...}, ...}}
 
@@ -20,7 +20,7 @@ from atoll.syncer.settings_tables import AUTO
 
 def check_fixed_settings(settings: SyncerSettings, recovered: Recovered) -> None:
     """Raise SyncerError if a setting that the log depends on has changed since the run began."""
-    for name, value in settings.numbers().items():
+    for name, value in settings.fixed_values().items():
         before = recovered.numbers.get(name)
         if name == "merge" and before:
             before = _comparable_merge_settings(before, value)

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from dataclasses import asdict, replace
 
 from atoll.core.scaling import FINE_TUNE, NEW_GAME, NOT_NEW, outer_momentum
-from atoll.syncer.settings import SyncerSettings, with_outer
+from atoll.syncer.settings import SyncerSettings, with_outer_optimizer
 from atoll.tensors import Layout
 from atoll.tensors.settings import Merging, Rule, Start
 from atoll.tensors.start import start_of
@@ -53,7 +53,7 @@ def choose_merging(
     given = {name: value for name, value in values.items() if name not in settings.auto_keys}
     if training == FINE_TUNE and not is_new:
         given.setdefault("momentum", outer_momentum(settings.protocol.M))
-    merge = with_outer(replace(settings.merge, rule=rule), given, settings.protocol)
+    merge = with_outer_optimizer(replace(settings.merge, rule=rule), given, settings.protocol)
     return Merging(merge, f"{reason} ({evidence})", is_new)
 
 

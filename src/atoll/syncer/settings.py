@@ -6,6 +6,10 @@ a setting, because the first learner sends it.
 The letters are the Decoupled DiLoCo paper's: M learners, P fragments, and H training steps between
 two merges of a fragment. Training goes on for tau steps while a fragment is being merged. A run
 begins with merges every `first_H` steps.
+
+A merge combines the sites' updates by a *rule*, such as the paper's radial-directional averaging
+("rda"). The *outer optimizer* applies the result to the model. A run file has a table for each,
+[merge] and [outer]. Here, the second is nested in the first, as `merge.outer`.
 """
 
 from __future__ import annotations
@@ -39,8 +43,14 @@ RECIPES: Mapping[str, Mapping[str, Any]] = {
     "default": {"uplink": "int4"},
     "paper": {
         "uplink": "bf16",
-        "protocol": {"P": 24, "H": 24, "first_H": "H", "tau": 2}
-        | {"receipt": "overwrite", "unmerged": "drop"},
+        "protocol": {
+            "P": 24,
+            "H": 24,
+            "first_H": "H",  # the same interval from the start
+            "tau": 2,
+            "receipt": "overwrite",  # a merged version replaces what was trained since the upload
+            "unmerged": "drop",  # work that misses a merge isn't carried into the next one
+        },
         "merge": {"rule": "rda", "downlink_codec": "bf16"},
     },
 }
@@ -56,11 +66,13 @@ class SyncerSettings:
     protocol: ProtocolSettings = field(default_factory=ProtocolSettings)
     """When to merge: M, P, H and the like."""
     merge: MergeSettings = field(default_factory=MergeSettings)
-    """How to merge. The settings in `auto_keys` hold the defaults for a new model here.
-    `choose_merging` (`merge_choice.py`) sets their final values.
+    """How to merge. The values of the settings named in `auto_keys` are provisional: they suit a
+    new model. `choose_merging` (`merge_choice.py`) sets them once the initial weights are known.
     """
     service: ServiceSettings = field(default_factory=ServiceSettings)
+    """How the server operates, such as its port and how many snapshots it keeps."""
     job: JobSettings = field(default_factory=JobSettings)
+    """The user's corrections to what Atoll guesses about the training."""
     uplink: Codec = "bf16"
     """How sites encode what they send: `fp32`, `bf16`, `int8`, `int4` or `int2`. With `int4` in
     both directions, a run automatically switches to fewer bits where that helps.
@@ -100,12 +112,12 @@ class SyncerSettings:
         """The policy for which snapshots to keep."""
         return Retention(num_permanent=self.service.keep_snapshots, budget=self.run.budget)
 
-    def numbers(self) -> dict[str, Any]:
+    def fixed_values(self) -> dict[str, Any]:
         """The settings that can't change during a run, because its log depends on them. The log
         stores them, and a restarted syncer compares its own with them.
         """
         merge = msgspec.to_builtins(self.merge)
-        for name in self.auto_keys:
+        for name in self.auto_keys:  # store "auto" instead of the provisional value
             table = merge if name == "rule" else merge["outer"]
             table[name] = AUTO
         return {"merge": merge, "P": self.protocol.P}
@@ -152,18 +164,18 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     outer = {name: value for name, value in plain.get("outer", {}).items() if value != AUTO}
     # Whatever the user left out or set to "auto" is chosen later, by `choose_merging`.
     auto_keys = tuple(key.name for key in fields(OuterSettings) if key.name not in outer)
-    if merge["rule"] == AUTO:
-        del merge["rule"]
+    is_rule_given = merge["rule"] != AUTO
+    if not is_rule_given:
+        del merge["rule"]  # until then, `MergeSettings` has its default rule
         auto_keys = ("rule", *auto_keys)
-    has_own_outer_step = "rule" in merge or bool(outer)
-    if has_own_outer_step and run.get("rate_factor", AUTO) == AUTO:
+    if (is_rule_given or outer) and run.get("rate_factor", AUTO) == AUTO:
         # Don't scale the sites' learning rate: the automatic factor was measured with the default
         # merge rule and outer optimizer, and may not suit the user's.
         run["rate_factor"] = 1.0
     return SyncerSettings(
         run=build_settings(RunSettings, run),
         protocol=protocol,
-        merge=with_outer(build_settings(MergeSettings, merge), outer, protocol),
+        merge=with_outer_optimizer(build_settings(MergeSettings, merge), outer, protocol),
         service=service,
         job=build_settings(JobSettings, plain.get("job", {})),
         uplink=cast(Codec, plain.get("uplink", defaults["uplink"])),
@@ -174,12 +186,13 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     )
 
 
-def with_outer(
+def with_outer_optimizer(
     merge: MergeSettings, given: Mapping[str, Any], protocol: ProtocolSettings
 ) -> MergeSettings:
     """A copy of `merge` with the outer optimizer for its rule. `given` overrides its values."""
     usual = asdict(OUTER_FOR_RULE[merge.rule])
-    if merge.rule == "rda":  # its ramp is defined in training steps, but counted in merges
+    if merge.rule == "rda":
+        # Its outer optimizer ramps up over a number of training steps. Convert those to merges.
         usual["ramp_merges"] = protocol.rounds_within(RDA_RAMP_STEPS)
     return replace(merge, outer=build_settings(OuterSettings, usual | dict(given)))
 

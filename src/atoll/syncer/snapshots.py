@@ -154,7 +154,7 @@ class Snapshots:
             digest=entry_id.digest,
             epoch=context.log.epoch,
             owners=context.log.owners,
-            numbers=context.settings.numbers(),
+            numbers=context.settings.fixed_values(),
             merging=parameters.merging,
             layout=parameters.plain_layout,
             chains=parameters.chains,

@@ -39,7 +39,7 @@ def acquire_run(
         raise Fenced("`atoll up` has moved the run's syncer to another machine")
     if options.new:
         check_store(blobs)
-        fixed_settings = settings.numbers()  # a restarted syncer has to have the same
+        fixed_settings = settings.fixed_values()  # a restarted syncer has to have the same
         writer = begin_run(blobs, run_name, fixed_settings)
         return blobs, None, writer
     blobs, recovered = read_run_in(root, run_name, options.disk)

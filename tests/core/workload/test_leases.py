@@ -17,7 +17,7 @@ from atoll.core.workload.leases import LeaseBook
 def granted(book: LeaseBook, life: int, span: int = 1) -> int:
     """Grant a lease and save it. Returns its first block."""
     lease = book.grant(life, span, takes_leftovers=span == 1)
-    book.saved(lease.number, life, lease.blocks)
+    book.note_saved(lease.number, life, lease.blocks)
     return lease.first_block
 
 
@@ -41,7 +41,7 @@ def test_lease_is_told_once_it_is_saved_and_until_it_is_used() -> None:
     granted(book, 1)
     book.grant(1)
     assert book.to_read(1) == (Granted(1, 0, 10),)
-    book.saved(2, 1, range(1, 2))
+    book.note_saved(2, 1, range(1, 2))
     book.begin(1, 2, step=5)
     assert book.to_read(1) == (Granted(2, 10, 10),)
 
@@ -51,11 +51,11 @@ def test_lease_is_done_when_the_step_that_began_the_next_is_merged() -> None:
     for _ in range(2):
         granted(book, 1)
     book.begin(1, 1, step=1)
-    assert book.merged_by(1, 100) == []
+    assert book.done_leases(1, 100) == []
     book.begin(1, 2, step=5)
     book.begin(1, 2, step=6)
-    assert book.merged_by(1, 4) == []
-    assert [lease.first_block for lease in book.merged_by(1, 5)] == [0]
+    assert book.done_leases(1, 4) == []
+    assert [lease.first_block for lease in book.done_leases(1, 5)] == [0]
 
 
 def test_blocks_of_a_life_that_ends_are_granted_first_and_begun_ones_are_counted() -> None:
@@ -80,7 +80,7 @@ def test_snapshot_and_log_lose_no_block_and_hold_none_twice(
     for number, (action, life) in enumerate(actions):
         if action == "g":
             granted(book, life, span=life)
-            restored.saved(book.next_number - 1, life, book.held_by(life)[-1].blocks)
+            restored.note_saved(book.next_number - 1, life, book.held_by(life)[-1].blocks)
         elif action == "e":
             book.give_back(life)
         elif book.held_by(life):

@@ -94,7 +94,7 @@ def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int
     while book.epoch < 2 or book.returned:
         (site,) = dice.choices(range(len(sites)), speeds)
         lease = book.grant(site, spans[site], spans[site] == min(spans))
-        book.saved(lease.number, site, lease.blocks)
+        book.note_saved(lease.number, site, lease.blocks)
     read = Counter[int]()
     for site, loaders in enumerate(sites):
         leases = [lease for lease in book.to_read(site) if lease.first_sample < 2 * len(ROWS)]

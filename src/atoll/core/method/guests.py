@@ -78,13 +78,15 @@ def _highest_trusted(claims: Mapping[str, float], guests: Container[str]) -> flo
 def _tokens_per_step_limits(state: MethodState) -> dict[str, float]:
     """The cap on each guest's tokens per step. A limit in the guest's invite takes precedence."""
     members, guests = state.roster.members, state.guests
+    # A learner's tokens per step: in its last merged work, or on average if that is higher.
     claims = {
         name: max(member.step_tokens, member.tokens / member.step)
         for name, member in members.items()
         if member.step > 0
     }
     usual = max(1.0, TOKENS_TOLERANCE * _highest_trusted(claims, guests))
-    return {name: guests[name] or usual for name in members if name in guests}
+    limits_in_invites = {name: guests[name] for name in members if name in guests}  # 0 for none
+    return {name: limit or usual for name, limit in limits_in_invites.items()}
 
 
 def with_capped_claims(
@@ -103,10 +105,13 @@ def with_capped_claims(
         if name not in pseudo_gradients:
             continue
         pseudo_gradient, last_merged = pseudo_gradients[name], fragment.last_merged.get(name)
+        # Before a guest's first merge, count from the version on which its work is based.
         since_version = last_merged.version if last_merged else pseudo_gradient.base
         num_versions = fragment.version + 1 - since_version
         steps = int(min(pseudo_gradient.steps, num_versions * most_steps))
-        tokens = max(1, round(steps * min(pseudo_gradient.tokens / pseudo_gradient.steps, limit)))
+        tokens_per_step = min(pseudo_gradient.tokens / pseudo_gradient.steps, limit)
+        tokens = max(1, round(steps * tokens_per_step))
+        # A pseudo-gradient's `tokens` are the range from `first_token` to `end_token`.
         capped[name] = replace(
             pseudo_gradient, steps=steps, end_token=pseudo_gradient.first_token + tokens
         )
@@ -120,7 +125,7 @@ def merge_terms(
     pseudo_gradients: dict[str, PseudoGradient],
     capped: dict[str, PseudoGradient],
 ) -> list[MergeTerm]:
-    """The terms of a merge, for trusted learners and guests alike, sorted by learner.
+    """Each pseudo-gradient of a merge with its weight (a *term*), sorted by learner.
 
     The terms contain the original `pseudo_gradients`, but their weights come from `capped`, the
     result of `with_capped_claims`. A guest that keeps sending outliers gets weight 0, so that it

@@ -5,7 +5,8 @@
 dashboard show. The keys appear in `atoll watch --json`, so they must not change.
 
 Nothing here changes the state, and no decision of the syncer depends on it. A *problem* is a typed
-form of a message, which each client can word for its own user (`core/problems.py`).
+form of a message, which each client can word for its own user (`core/problems.py`). *Trusted*
+sites are all but the guests. M is the number of expected sites, and H the usual steps in a round.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     interval_why = interval_texts.explanation(state.interval, settings.H)
     bad_fit = share_status.bad_fit_warning(state.workload, run)
     pause, waiting = pause_or_wait(state, settings, run)
-    if state.stopped_why:
+    if state.stopped_why:  # without a typed problem, use the plain text
         waiting = problems.decode(state.stopped_problem) or problems.SameForAll(state.stopped_why)
     remark = (  # the most important one
         pause
@@ -123,7 +124,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or share_status.describe_slowest_data(state.workload, settings, run)
         or interval_why
     )
-    count = ledger.count(state.workload, settings, run)
+    count = ledger.count(state.workload, settings, run)  # the work that is done, and that is due
     loop_warnings = [
         loop_orders.warning_for(state.workload, run, member) for member in state.trusted()
     ]
@@ -185,6 +186,7 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
 def _is_work_divided(state: SyncerState, run: RunSettings, count: Count) -> bool:
     """Whether the run's length is known, and no work may have been done twice or at two sites."""
     is_repeated = state.workload.loops.have_overlapped or state.workload.loops.have_begun_again
+    # "own": each site has its own data. "duplicate": the sites' training loops do the same work.
     kind = loops.kind_of(state.workload, run)
     # Unless the user has declared it, sites may only seem to have their own data, as when two CPUs
     # round the same data differently.
@@ -200,8 +202,11 @@ def _away_remark(state: SyncerState) -> str:
 
 
 def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """A remark if fewer than M sites have joined. That may be intended, so it isn't a warning."""
+    """A remark if the run still expects sites: either it keeps half of its budget for their data,
+    or fewer than M have joined. That may be intended, so it isn't a warning.
+    """
     if late_data.is_second_half_reserved(state.workload, settings, run):
+        # The run waits for `max_away_s` from when the newest site joined.
         left_s = state.new_site_s + run.max_away_s - state.now_s
         return late_data.HALF_KEPT.format(math.ceil(left_s))
     num_ever_joined = len(state.processes)
@@ -213,6 +218,8 @@ def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSett
 def _downloading_remark(state: SyncerState) -> str:
     """A remark if sites have joined, but don't train yet because they are far behind."""
     names = [
-        member.name for member in state.roster.live() if member.report.backlog and not member.step
+        member.name
+        for member in state.roster.live()
+        if member.report.backlog and not member.step  # versions to download, and no step taken
     ]
     return f"still downloading the model: {enumerated(names)}" if names else ""

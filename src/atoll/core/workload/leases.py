@@ -34,7 +34,7 @@ from atoll.core.events import NEVER
 from atoll.core.messages import Granted
 from atoll.core.plans import Plan
 
-MOST_AHEAD = 32
+MOST_IN_RESERVE = 32
 """The most leases that a site may hold in reserve."""
 LEASES_PER_SITE = 64
 """The leases that a site should get per epoch. Its reserve at the run's end is never read, so
@@ -98,7 +98,9 @@ class LeaseBook:
     """The samples in blocks that were returned after a site had begun them."""
 
     def is_for(self, plan: Plan | None) -> bool:
-        """Whether a site with this plan can read these leases."""
+        """Whether a site with this plan can read these leases. A `Plan` has the site's training
+        (`job`), its dataset, and how the run has told it to read that (`assignment`).
+        """
         if not self.dataset_id:  # any site can read a dataset that the run file names
             return self.dataset_size > 0
         if plan is None or plan.assignment.reading != "leased":
@@ -142,11 +144,12 @@ class LeaseBook:
 
     def to_read(self, life: int) -> tuple[Granted, ...]:
         """The leases to tell a life about: those that are on disk, and not yet used up."""
-        unused = [lease for lease in self.held_by(life) if lease.used_at_step == NEVER]
-        positions = {
-            lease.number: self.positions_of(lease.blocks) for lease in unused if lease.is_saved
-        }
-        return tuple(Granted(number, each.start, len(each)) for number, each in positions.items())
+        granted = []
+        for lease in self.held_by(life):
+            if lease.is_saved and lease.used_at_step == NEVER:
+                positions = self.positions_of(lease.blocks)
+                granted.append(Granted(lease.number, positions.start, len(positions)))
+        return tuple(granted)
 
     def grant(self, life: int, num_blocks: int = 1, takes_leftovers: bool = True) -> Lease:
         """Lease an aligned group of blocks: returned blocks if possible, or else new blocks.
@@ -175,9 +178,9 @@ class LeaseBook:
         next_epoch_start = block - in_epoch + self.blocks_per_epoch
         return range(first, min(first + num_blocks, next_epoch_start))
 
-    def saved(self, number: int, life: int, blocks: range) -> None:
+    def note_saved(self, number: int, life: int, blocks: range) -> None:
         """Note that a grant is on disk. After a restart of the syncer, this also restores it."""
-        if number >= self.next_number:
+        if number >= self.next_number:  # the book has never had it: the log is being replayed
             self._hold(life, Lease(number, blocks.start, num_blocks=len(blocks)))
         for lease in self.held_by(life):
             if lease.number == number:
@@ -191,12 +194,15 @@ class LeaseBook:
             if lease.number < number:
                 lease.used_at_step = min(lease.used_at_step, step)
 
-    def merged_by(self, life: int, step: int) -> list[Lease]:
+    def done_leases(self, life: int, step: int) -> list[Lease]:
         """The leases that are done, if a life's work up to this step is in every fragment."""
         return [lease for lease in self.held_by(life) if lease.used_at_step <= step]
 
     def remove(self, blocks: range) -> None:
-        """Take these blocks out of the book. Other blocks of the same leases count as returned."""
+        """Take these blocks out of the book, because they are done or are being leased again.
+
+        Every lease that has one of them ends, and its other blocks count as returned.
+        """
         free = set(self.returned)
         for leases in self.by_life.values():
             # After a restart, the snapshot may still show these blocks at a site that has left.

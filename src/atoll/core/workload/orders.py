@@ -18,7 +18,7 @@ from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING
 from atoll.core.workload import learning_rate, loop_orders, progress, slices
-from atoll.core.workload.leases import MOST_AHEAD, fields_of
+from atoll.core.workload.leases import MOST_IN_RESERVE, fields_of
 from atoll.core.workload.state import WorkloadState
 
 
@@ -67,7 +67,7 @@ def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> Non
     if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member):
         return
     reserve = [lease for lease in book.held_by(incarnation) if not lease.is_begun]
-    num_wanted = min(report.ahead, MOST_AHEAD)
+    num_wanted = min(report.ahead, MOST_IN_RESERVE)
     for _ in range(num_wanted - len(reserve)):
         num_blocks = book.blocks_per_lease(state.plan_of(member))
         # Single returned blocks go to the sites with the smallest leases, which they fit best.
@@ -96,7 +96,7 @@ def end_leases(
     if not state.leases.held_by(member.incarnation):
         return
     step = state.view.merged_step(member.name, count_unsaved)
-    for lease in state.leases.merged_by(member.incarnation, step):
+    for lease in state.leases.done_leases(member.incarnation, step):
         reason = Reason("read", f"lease {lease.number} is merged into every fragment")
         out.record("read", fields_of(lease), reason, wait=False)
 

@@ -64,7 +64,9 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
             remember(state.missing, fields["learner"], absence)
             state.seats.forget_unconfirmed_end(fields["learner"])
         case "lease":
-            state.leases.saved(int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields))
+            state.leases.note_saved(
+                int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields)
+            )
         case "read":
             state.leases.remove(blocks_in(fields))
         case "seat":

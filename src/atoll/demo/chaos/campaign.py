@@ -43,7 +43,9 @@ class Campaign:
     root: Path
     """The run's folder."""
     file: DemoFile
+    """The demo's settings. `run` adjusts the budget to the storm, and chooses the port."""
     faults: list[TimedFault]
+    """The faults to inject."""
     minutes: float
     """How long the storm lasts."""
     on_progress: Callable[[Campaign], None] = lambda _: None
@@ -57,7 +59,7 @@ class Campaign:
     """Launches the processes and follows the run."""
     injector: Injector = field(init=False)
     ended_s: float = -1.0
-    """`now_s` when the run began to be stopped."""
+    """`now_s` when the run began to be stopped; -1 until then."""
     _last_status: Status = field(default_factory=Status)
 
     @property
@@ -66,7 +68,7 @@ class Campaign:
         return time.monotonic() - self.session.launch.began_s
 
     @property
-    def orders(self) -> Path:
+    def orders_folder(self) -> Path:
         """The folder with the files that tell processes to simulate a fault (see `orders.py`)."""
         return self.root / "links"
 
@@ -75,7 +77,7 @@ class Campaign:
         refuse_taken(self.root, "--dir")
         folder = RunFolder(self.root)
         file = self.file = _with_free_port(with_budget_for_storm(self.file, self.minutes))
-        round_s = file.syncer.protocol.H * file.local.min_step_s
+        round_s = file.syncer.protocol.H * file.local.min_step_s  # a round has H steps
         self.timeline = StormTimeline(round_s, length_s=60 * self.minutes)
         sites = file.sites(folder)
         self.links = Links(file.syncer.service.port, len(sites.sites))
@@ -85,10 +87,12 @@ class Campaign:
             self.links.open()
 
             proxy_ports = dict(zip(file.names, self.links.ports, strict=True))
-            hooks = FaultHooks(folder, self.faults, self.orders, proxy_ports)
+            # The hooks change how each process is started, so that faults can reach it.
+            hooks = FaultHooks(folder, self.faults, self.orders_folder, proxy_ports)
             launch = Launch(LaunchRequest(sites, folder, adapt=hooks.adapt))
             self.session = Session(file, launch, disturb=self._poll)
-            targets = Targets(self.links, file.names, folder.state / sites.name, self.orders)
+            run_dir = folder.state / sites.name
+            targets = Targets(self.links, file.names, run_dir, self.orders_folder)
             self.injector = Injector(self.faults, targets, launch.say, clock=lambda: self.now_s)
 
             updates = stack.enter_context(closing(self.session.run()))
@@ -110,7 +114,9 @@ class Campaign:
         return self.session.report()
 
     def _poll(self, session: Session) -> None:
-        """The session calls this several times a second, in the main thread."""
+        """Note which faults have healed, and start the storm when it is due. The session calls this
+        several times a second, in the main thread.
+        """
         status = session.launch.progress.status
         # While the syncer is down, the launcher repeats the last status object that it got.
         has_syncer_answered = status is not self._last_status

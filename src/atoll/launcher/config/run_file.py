@@ -99,7 +99,7 @@ def parse(plain: Mapping[str, Any]) -> SyncerSettings:
 
 def to_plain(settings: SyncerSettings) -> dict[str, Any]:
     """Convert settings back to the tables that `parse` reads, with every default spelled out."""
-    merge = settings.numbers()["merge"]  # "auto" where the initial weights decide
+    merge = settings.fixed_values()["merge"]  # "auto" where the initial weights decide
     outer = merge.pop("outer")
     return {
         **{key: getattr(settings, key) for key in TOP_LEVEL_KEYS},

@@ -3,7 +3,8 @@
 `SiteProgram` builds the command's environment, through which an unedited script finds its run. When
 the command has ended, `endings.after_attempt` decides what follows, from the outcome that the
 training processes have reported. This module only adds the I/O around that decision: it tells the
-syncer that the site has finished, and remembers on disk that the run is over.
+syncer that the site has finished, sends it the final model's loss for the dashboard, and remembers
+on disk that the run is over.
 """
 
 from __future__ import annotations
@@ -78,12 +79,12 @@ class SiteProgram:
     def _environment(self) -> dict[str, str]:
         # Python imports `sitecustomize.py` from this folder, which installs Atoll's hooks.
         paths = [str(Path(boot.__file__).parent), os.environ.get("PYTHONPATH", "")]
-        curve = f"{self.name}-{self.invite.run_id[:12]}"
+        curve_name = f"{self.name}-{self.invite.run_id[:12]}"  # for the trainer's loggers
         # In Weights & Biases the sites form a group, and a restart continues the same curve.
         wandb = {
             "WANDB_RUN_GROUP": self.invite.run,
             "WANDB_NAME": self.name,
-            "WANDB_RUN_ID": curve,
+            "WANDB_RUN_ID": curve_name,
             "WANDB_RESUME": "allow",
         }
         # With one seed, all sites split and shuffle alike, and iterate over Python sets in the same
@@ -100,7 +101,7 @@ class SiteProgram:
             site.NAME: self.name,
             site.CHECKPOINT: str(self.checkpoint),
             site.RUN_ID: self.invite.run_id,
-            site.CURVE: curve,
+            site.CURVE: curve_name,
             site.SEED: seed,
             site.COMMAND: json.dumps(arguments),
         }
@@ -167,6 +168,9 @@ class SiteProgram:
 
 def _final_loss(attempt: Attempt) -> float | None:
     """The first held-out loss reported after the run's end. Later ones may be of another model."""
-    shown = (event.text.rpartition("=") for event in attempt.events if event.kind == "shown")
-    losses = (float(value) for name, _, value in shown if name in HELD_OUT)
-    return next(filter(math.isfinite, losses), None)
+    for event in attempt.events:
+        if event.kind == "shown":  # a metric reported after the run's end, as in "eval_loss=2.31"
+            name, _, value = event.text.rpartition("=")
+            if name in HELD_OUT and math.isfinite(float(value)):
+                return float(value)
+    return None

@@ -123,12 +123,12 @@ def simulate(
     all_settings = replace(all_settings, protocol=all_settings.protocol.for_model(numel))
     tensors = RunTensors(task, first_model, sites_by_name, all_settings, merge, outer)
     world = make_world(tensors, sites_by_name, all_settings, seed)
-    tensors.world = world
+    tensors.world = world  # each needs the other, so this can only be set afterwards
     last_recovery_s = schedule_failures(world, sites_by_name, syncer_failures)
     curve, why = run_to_end(task, tensors, num_scores, last_recovery_s)
 
     def train_data_parallel() -> Curve:
-        alone = task.alone(seed, num_scores)
+        alone = task.alone(seed, num_scores)  # one machine gets the same scores, at other times
         step_s = _data_parallel_step_s(site_list, numel)
         return replace(alone, seconds=[steps * step_s for steps in alone.steps])
 
@@ -176,19 +176,25 @@ def _site_name(number: int) -> str:
     return "z" * (number // 26) + chr(ord("a") + number % 26)
 
 
-def _complete_settings(
-    task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], has_own_merging: bool
-) -> SyncerSettings:
-    """Check the caller's settings, and add the simulation's defaults. `has_own_merging` says
-    whether the caller has replaced the merge rule or the outer optimizer.
-    """
+def _check_keys(tables: Mapping[str, Any]) -> None:
+    """Raise SettingsError if the caller's settings have an unknown table or key."""
     for key in tables.keys() - KEYS:
         example = '{"protocol": {"H": 50}}'
         raise SettingsError(f"settings has no {key!r}: use {', '.join(KEYS)}, as in {example}")
     for name, kind in TABLES.items():
         # Unlike a run file, an experiment may set every field, even an internal one.
         unknown = tables.get(name, {}).keys() - {known.name for known in fields(kind)}
+        # `refuse_unknown` would also refuse internal fields, so give it only the unknown keys.
         refuse_unknown(kind, dict.fromkeys(unknown), name)
+
+
+def _complete_settings(
+    task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], has_own_merging: bool
+) -> SyncerSettings:
+    """Check the caller's settings, and add the simulation's defaults. `has_own_merging` says
+    whether the caller has replaced the merge rule or the outer optimizer.
+    """
+    _check_keys(tables)
     # A real run has a name, and the digest of its model's layout. Any text will do here.
     run: dict[str, Any] = {"run": "simulated", "layout": "layout"}
     if task.loop == "endless":

@@ -1,7 +1,8 @@
 """One merger: merges the uploads of its tiles, and writes the results to the store.
 
 A *tile* is a chunk of a fragment, and each tile belongs to one merger. The syncer calls the methods
-of `MergerCalls` (`orders.py`). `server.py` calls `file` and `folded` to serve downloads.
+of `MergerCalls` (`orders.py`). For downloads, `server.py` calls `read_file` and
+`fold_for_download`. A `TileFile` is a tile's encoded values, held in memory.
 
 Each merge writes an *increment*, the change to the weights. A `Chain` lists a fragment's last full
 copy and the increments since, and to *fold* it is to add them up.
@@ -47,7 +48,7 @@ from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
 from atoll.threads import thread_pool
 
-KEPT_VERSIONS = 2
+INCREMENTS_IN_MEMORY = 2
 """How many of the newest increments stay in memory for downloads."""
 
 log = logging.getLogger("atoll.syncer")
@@ -80,7 +81,7 @@ class Merger:
         self._fold_pool = thread_pool("fold", setup.num_threads)
         self.uploads = UploadedTiles(blobs, setup, layout.tiles, self._own_tiles)
         """Holds the tiles that learners have sent, until they are merged."""
-        self._recent_increments: deque[dict[str, TileFile]] = deque(maxlen=KEPT_VERSIONS)
+        self._recent_increments: deque[dict[str, TileFile]] = deque(maxlen=INCREMENTS_IN_MEMORY)
         """The files of the newest increments. Every learner is about to download them."""
 
     def close(self) -> None:
@@ -91,7 +92,7 @@ class Merger:
         self._momentum.close()
 
     def ping(self) -> str:
-        """Return why this merger is slower than it could be; empty if it isn't."""
+        """Show that this merger is alive. Returns why it is slower than it could be, if it is."""
         return FASTEST.trouble
 
     # ------------------------------------------------------------ uploads
@@ -118,8 +119,10 @@ class Merger:
             files = [upload[tile].file for upload in upload_tiles]
             return products(FASTEST, files, sample).tolist()
 
+        # An uploaded tile comes with `squares`: the squared norm of each tensor's part in it.
         squares = [[fsum(upload[tile].squares) for upload in upload_tiles] for tile in tiles]
-        # Peaks are only needed to judge untrusted learners, whose merges are measured in full.
+        # Peaks (largest absolute values) are only needed to judge untrusted learners, whose merges
+        # are measured in full.
         peaks = []
         if sample is None:
             peaks = [[peak(upload[tile].file) for upload in upload_tiles] for tile in tiles]
@@ -142,6 +145,7 @@ class Merger:
     def _merge_group(self, order: MergeOrder, tiles: Sequence[Tile], writer: TileWriter) -> None:
         """Merge one group of tiles, take the outer optimizer's step, and write the increments."""
         fragment, chain, settings = order.fragment, order.chain, order.settings
+        # A term is an upload with two weights: `parameters` and `buffers`, for each kind of tile.
         upload_tiles = [(term, self.uploads.tiles_of(term.upload)) for term in order.terms]
         if tiles[0].is_buffer:  # such as BatchNorm statistics: averaged, without the outer step
             (tile,) = tiles
@@ -156,15 +160,14 @@ class Merger:
             for term, arrived in upload_tiles
         ]
         merged = MergedTiles(FASTEST, settings.rule, tiles, pseudo_gradients, self._multiply)
-        outer = settings.outer.at(chain.version + 1)
+        outer = settings.outer.at(chain.version + 1)  # the optimizer's settings vary by version
         for index, tile in enumerate(tiles):
             # Momentum is cached under its version's name, and only valid if we build on that one.
             momentum, is_valid = self._momentum.take(fragment, tile, chain.newest.name)
             if not is_valid:
                 momentum[:] = self._rebuild_momentum(order, tile)
-            writer.write_increment(
-                tile, merged.step_(index, momentum, outer, settings.downlink_codec)
-            )
+            increment = merged.step_(index, momentum, outer, settings.downlink_codec)
+            writer.write_increment(tile, increment)
             self._momentum.keep(fragment, tile, order.name)
 
     def _multiply(
@@ -207,7 +210,7 @@ class Merger:
             parallel_map(self._fold_pool, fold_tile, self._own_tiles[fragment])
             return writer.finish(self.number)
 
-    def file(self, name: str) -> Body | None:
+    def read_file(self, name: str) -> Body | None:
         """Read one of the run's files for a download; None if it doesn't exist. Raises
         StoreError.
         """
@@ -215,7 +218,7 @@ class Merger:
         kept = next((files[name] for files in recent if name in files), None)
         return self.blobs.get(name) if kept is None else kept.body
 
-    def folded(self, order: SendFolded) -> TileFile:
+    def fold_for_download(self, order: SendFolded) -> TileFile:
         """Compute a tile's values, for a reader that would otherwise have to download many
         increments.
         """

@@ -232,9 +232,9 @@ class TileServer:
             return Denied(503, "busy", "too many downloads with this invite: try again", retry_s=1)
         try:
             if isinstance(order, SendFile):
-                body = self._merger.file(order.name)
+                body = self._merger.read_file(order.name)
             else:
-                body = self._merger.folded(order).body
+                body = self._merger.fold_for_download(order).body
             if body is None:
                 return Denied(410, "gone", "the store has no such file")
             client.answer(200, body, "Content-Type: application/octet-stream\r\n")
