@@ -202,10 +202,7 @@ def last_fetched(run_name: str) -> Path | None:
     started from scratch.
     """
     receipts = _receipts_of(run_name)
-    folders = [*Path().glob("*/"), *(Path(receipt.folder) for receipt in receipts.values())]
-    # Unlike Path.exists, os.path.exists doesn't raise for a folder that we may not read.
-    notes = {folder: read_note(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
-    by_time = {note.fetched_at: folder for folder, note in notes.items() if note.run == run_name}
+    by_time = _models_by_fetch_time(run_name, receipts.values())
     newest_at = max(by_time, default=0.0)
     for path, receipt in receipts.items():
         if receipt.fetched_at > newest_at:
@@ -223,6 +220,14 @@ def last_fetched(run_name: str) -> Path | None:
                 f"delete {flag_file}"
             )
     return by_time.get(newest_at)
+
+
+def _models_by_fetch_time(run_name: str, receipts: Collection[Receipt]) -> dict[float, Path]:
+    """The run's models that still exist: in the working folder, or where a receipt says."""
+    folders = [*Path().glob("*/"), *(Path(receipt.folder) for receipt in receipts)]
+    # Unlike Path.exists, os.path.exists doesn't raise for a folder that we may not read.
+    notes = {folder: read_note(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
+    return {note.fetched_at: folder for folder, note in notes.items() if note.run == run_name}
 
 
 def fetched_from(run_ids: Collection[str]) -> Path | None:

@@ -14,7 +14,12 @@ places, and draws these conclusions:
 The run's folder remembers the left-off parts. Their names aren't reused for other places, and if
 such a place answers again, the next `atoll up` or `atoll down` cleans it up.
 
-`site_names.py` and `syncer_place.py` use the survey to name the sites and to place the syncer.
+`atoll up` uses a survey in this order:
+
+1. `poll_named_and_earlier` polls the places.
+2. `syncer_place.py` places the syncer. It asks `has_moved`, as `site_names.py` does to name sites.
+3. `save_parts` records the new places, and which parts are now left off.
+4. `remove` cleans up those of the `unremoved` parts whose places answer.
 """
 
 from __future__ import annotations
@@ -46,9 +51,14 @@ class LeftOff(msgspec.Struct, frozen=True):
 
     name: str
     on: str
-    """The place."""
+    """The place. This field is stored, and is named as in the run file."""
     is_removed: bool = False
     """Whether the part has been stopped and removed from its place."""
+
+    @property
+    def part_at(self) -> PartAt:
+        """The part's name and place."""
+        return PartAt(self.name, self.on)
 
 
 def recorded_places(folder: RunFolder) -> list[PartAt]:
@@ -72,8 +82,8 @@ class PlaceSurvey:
     Each place is polled only once, unless `refresh_found` is called.
     """
 
-    def __init__(self, places: Places, folder: RunFolder) -> None:
-        self.engines = places
+    def __init__(self, engines: Places, folder: RunFolder) -> None:
+        self.engines = engines
         """Each place's *engine*: the object that accesses it."""
         self.folder = folder
         """The run's folder on this machine."""
@@ -125,7 +135,10 @@ class PlaceSurvey:
         return state if run_id in self.folder.run_ids else None
 
     def has_moved(self, name: str, old: str, new: str) -> bool:
-        """Whether the part `name` is now at `new`: the machine or its disk has a new address."""
+        """Whether the part `name` is now at `new`: the machine or its disk has a new address.
+
+        Unlike `save_parts`, this doesn't require `old` to be silent: both addresses may work.
+        """
         self.poll_once([new])
         at_new = self.own_part(name, new)
         if at_new is None:
@@ -150,40 +163,47 @@ class PlaceSurvey:
         """
         named = self.named_in(file)
         gone = [
-            (name, place)
+            LeftOff(name, place)
             for name, place in self.recorded
             if place in self.unreachable and place not in named
         ]
-        self._save_left_off([*self.left_off, *(LeftOff(name, place) for name, place in gone)])
+        self._save_left_off([*self.left_off, *gone])
 
     def save_parts(self, parts: Collection[PartAt]) -> list[PartAt]:
         """Save `parts` as the run's parts, and any other recorded parts as left off.
 
         Returns the newly left-off parts whose places didn't answer.
         """
-        new_places = dict(parts)
+        place_by_name = dict(parts)
+        newly_left_off = []
+        for old in self.recorded:
+            if old in parts:
+                continue
+            # If the old place is silent and the part is found at its new one, only the machine's
+            # address has changed, so there is nothing to clean up.
+            at_new_place = self.own_part(old.name, place_by_name.get(old.name, ""))
+            is_same_machine = old.place in self.unreachable and at_new_place is not None
+            if not is_same_machine:
+                newly_left_off.append(old)
 
-        def has_new_address(part: PartAt) -> bool:
-            """Whether the part's machine is still in the run, so there is nothing to clean up."""
-            at_new_place = self.own_part(part.name, new_places.get(part.name, ""))
-            return part.place in self.unreachable and at_new_place is not None
+        # An entry is outdated if its part is back in the run, or is about to get a new entry.
+        outdated = [*parts, *newly_left_off]
+        entries = [entry for entry in self.left_off if entry.part_at not in outdated]
+        entries += [LeftOff(name, place) for name, place in newly_left_off]
+        self._save_left_off([self._with_current_address(entry, parts) for entry in entries])
 
-        dropped = [
-            part for part in self.recorded if part not in parts and not has_new_address(part)
-        ]
-        # A left-off part that is back in the run loses its entry. One dropped again gets a new one.
-        older = [part for part in self.left_off if (part.name, part.on) not in (*parts, *dropped)]
-        left_off = [*older, *(LeftOff(name, place) for name, place in dropped)]
-        self._save_left_off([self._at_current_place(part, parts) for part in left_off])
         self.recorded = list(parts)
         write_whole(self.folder.places_file, json.dumps(self.recorded))
-        return [part for part in dropped if part.place in self.unreachable]
+        return [part for part in newly_left_off if part.place in self.unreachable]
 
-    def _at_current_place(self, part: LeftOff, parts: Collection[PartAt]) -> LeftOff:
-        """Update a left-off part's place, if its machine has come back at another address."""
+    def _with_current_address(self, part: LeftOff, in_use: Collection[PartAt]) -> LeftOff:
+        """Update a left-off part's place, if its machine has come back at another address.
+
+        The run's own parts (`in_use`) don't count as that, or `remove` would stop them.
+        """
         if part.on in self.unreachable and not part.is_removed:
             for place in self.found:
-                if self.own_part(part.name, place) and (part.name, place) not in parts:
+                if self.own_part(part.name, place) and PartAt(part.name, place) not in in_use:
                     return LeftOff(part.name, place)
         return part
 
@@ -195,7 +215,7 @@ class PlaceSurvey:
     def unremoved(self) -> list[LeftOff]:
         """The parts that were left off, and may still be at their places."""
         parts = (part for part in self.left_off if not part.is_removed)
-        return [part for part in parts if (part.name, part.on) not in self.recorded]
+        return [part for part in parts if part.part_at not in self.recorded]
 
     def remove(self, part: LeftOff, output: OutputFolder | None) -> list[str]:
         """Stop a left-off part, fetch its files into `output` unless that is None, and remove it.

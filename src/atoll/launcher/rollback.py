@@ -4,7 +4,8 @@ The *parts* (the syncer and the sites) that this command has started are always 
 
     if the run                                               it is
     existed before this command                              kept
-    continues an earlier model, or may have merged updates   kept, so that its model isn't lost
+    continues an earlier model                               kept, so that its model isn't lost
+    may have merged updates, and the syncer didn't stop it   kept, for the same reason
     has a part that couldn't be stopped                      kept, so that `atoll down` finds it
     is new, and none of these                                removed, except for the parts' logs
 """
@@ -73,14 +74,16 @@ class Rollback:
         has_earlier_model = request.earlier_model is not None or bool(folder.earlier_ids)
         # If the syncer itself has stopped the sites at the start, its merges aren't worth keeping.
         has_model = has_earlier_model or (may_have_merged and not self._known.was_stopped)
+        # A run exists once its invite file is written. The start may have failed before that.
         was_created_now = self._known.is_new and folder.invite.exists()
-        if was_created_now:
-            is_removed = False
-            if not has_model and all(were_stopped):
-                is_removed = self._remove_new_run(started, installed)
-            if not is_removed:
-                how_to_go_on = f"{request.repeat}, or `atoll down {self._run_name}`"
-                self._say("run", f"is stopped: {how_to_go_on}")
+        if not was_created_now:
+            return
+        is_removed = False
+        if not has_model and all(were_stopped):
+            is_removed = self._remove_new_run(started, installed)
+        if not is_removed:
+            how_to_run_up_again = request.repeat
+            self._say("run", f"is stopped: {how_to_run_up_again}, or `atoll down {self._run_name}`")
 
     def _may_have_merged(self, watcher: Watcher | None) -> bool:
         """Whether the syncer has merged any training, or doesn't answer so that we can't tell."""
@@ -96,7 +99,7 @@ class Rollback:
         if not all(removed):
             return False
         end_relay(self._folder)
-        if self._request.store:
+        if self._request.store:  # the bucket or shared folder, if the run uses one
             delete_run(self._request.store, self._folder.run_id)
         self._folder.delete()
         return True

@@ -31,6 +31,9 @@ The phases are APART (before `join`), JOINING, TRAINING, LEAVING (sending the re
 OVER. A *life* lasts from when the syncer admits the learner until it leaves or is timed out.
 `state.incarnation` is the life's number, or 0 while it has none. The loop keeps training between
 two lives, so the phase doesn't change.
+
+A learner's *own weights* are those that its script has loaded. They may serve as the run's initial
+weights (version 0), so `start.py` has them read and hashed, and this file orders their upload.
 """
 
 from __future__ import annotations
@@ -98,12 +101,12 @@ class LearnerCore:
         state = self.state
         state.now_s = max(state.now_s, now_s)
         self._out.begin()
-        self._reporter.is_due = False
+        self._reporter.is_due = False  # any handler may set this, to have one report sent below
         if state.phase == OVER:
             self._ignore_event("over", "this learner has stopped")
         else:
             self._dispatch(event)
-            if not self._out.refused:
+            if not self._out.refused:  # a refused event is ignored, and has changed nothing
                 if self._reporter.is_due:
                     self._reporter.send()
                 self._proceed()
@@ -118,7 +121,7 @@ class LearnerCore:
         if state.phase == OVER:
             return
         if not state.incarnation:  # until it is admitted, only the end of the run matters
-            if state.ended_why:
+            if state.ended_why:  # why the run has ended; empty while it goes on
                 self._leaving.end_with_run()
             return
         self._start.proceed()
@@ -146,7 +149,9 @@ class LearnerCore:
         first = (state.incarnation - 1) * num_fragments // num_sites
         fragments = tuple((first + offset) % num_fragments for offset in range(num_fragments))
         reason = Reason("initialise", "the syncer asked for them")
-        are_installed = bool(state.own_weights.digest)  # it is set once all of them were read
+        # Once the own weights have been read, they have a digest and a copy as version 0. The
+        # upload then uses that copy, because the loop may have changed the model since.
+        are_installed = bool(state.own_weights.digest)
         self._out.add(fx.UploadInitial(reason, fragments, are_installed))
 
     def next_deadline_s(self) -> float:
@@ -155,8 +160,11 @@ class LearnerCore:
         if state.phase in (APART, OVER):
             return NEVER
         due_s = min(state.beat_at_s, state.leave_at_s)  # the heartbeat, or the limit for leaving
-        # The ends of two waits: for the verdicts on earlier uploads, and for the final model.
-        for at_s in (state.settle_at_s, state.end_at_s):
+        wait_ends_s = (
+            state.settle_at_s,  # a leaving learner waits to hear whether its uploads were merged
+            state.end_at_s,  # after the run's end, it waits for the final model to download
+        )
+        for at_s in wait_ends_s:
             if state.now_s < at_s:  # these are never cleared, and a past deadline would busy-loop
                 due_s = min(due_s, at_s)
         return min(due_s, self._fragments.next_deadline_s(), self._start.next_deadline_s())
@@ -185,6 +193,7 @@ class LearnerCore:
                 self._fragments.uploads.upload_failed(event)
             case ev.Fetched():
                 self._fragments.downloads.fetched(event)
+                # While downloads make progress, the learner keeps waiting for the final model.
                 if not self._out.refused:
                     self._leaving.extend_end_deadline()
             case ev.FetchFailed():
@@ -215,13 +224,13 @@ class LearnerCore:
                 self._reporter.is_due = True
             case ev.InitialUploaded():
                 self._on_initial_uploaded(event)
-            case ev.Busy():
+            case ev.Busy():  # the loop pauses training, for example to evaluate
                 state.busy = event.what
                 self._reporter.is_due = True
             case ev.BusyOver():
                 state.busy = ""
                 state.stepped_s = state.now_s  # so that the pause doesn't look like a slow step
-            case ev.SignOfLife():
+            case ev.SignOfLife():  # activity other than a step, such as a forward pass
                 state.signs_of_life += 1
             case ev.Trouble():
                 self._on_trouble(event)
@@ -241,8 +250,10 @@ class LearnerCore:
             self._leaving.leave(f"{state.leave_why}; it ran out of time to send its remaining work")
 
     def _on_join_asked(self, event: ev.JoinAsked) -> None:
+        """The script has called `join`: record what it has stated, and connect to the syncer."""
         state = self.state
         state.enter(JOINING)
+        # These four describe the process and its job to the syncer, when asking to be admitted.
         state.process, state.plan = event.process, event.plan
         state.training, state.resumes = event.training, event.resumes
         state.own_weights.status = UNREAD if event.may_use_own else UNUSED
@@ -250,12 +261,15 @@ class LearnerCore:
         self._out.add(CONNECT)
 
     def _on_initial_uploaded(self, event: ev.InitialUploaded) -> None:
-        # Resend the weights for as long as the syncer asks: this may be the only trusted learner.
+        """The upload of version 0 has ended. Allow another after a pause, in case the syncer still
+        asks for it: this may be the only learner that it trusts to send the weights.
+        """
         state = self.state
-        pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
+        was_refused = bool(event.why_not)
+        pause_s = self.settings.beat_s if was_refused else RESEND_INITIAL_S
         state.is_sending_initial = False
         state.resend_initial_at_s = state.now_s + pause_s
-        if event.why_not:
+        if was_refused:
             text = f"the syncer refused the initial weights: {event.why_not}"
             self._out.note("initialise", text)
 
@@ -279,8 +293,9 @@ class LearnerCore:
     def _on_boundary(self, event: ev.StepBoundary) -> None:
         """The loop is between two steps: record its counters and the orders it carried out."""
         state, previous = self.state, self.state.loop
-        # Counters that go backwards would corrupt the ledger, and the syncer would refuse every
-        # report with a bad step time. The driver never sends either, but a replay might.
+        # Counters that go backwards would corrupt the count of merged and unsent tokens, and the
+        # syncer would refuse every report with a bad step time. The driver never sends either, but
+        # a replay of recorded events might.
         has_good_time = math.isfinite(event.step_s) and event.step_s >= 0
         goes_backwards = event.step < previous.step or event.tokens < previous.tokens
         if goes_backwards or not has_good_time:
@@ -289,15 +304,17 @@ class LearnerCore:
             )
             return
         stepped = event.step > previous.step
-        # `steps_ahead` is 0 while the loop has stopped training.
+        # `steps_ahead` is how many more steps the loop would finish if it were told to stop now.
+        # It is 0 while the loop has stopped training.
         has_resumed = previous.steps_ahead == 0 and event.steps_ahead != 0
         if stepped or has_resumed:
             state.stepped_s = state.now_s
+        wants_other_data_reserve = event.ahead != previous.ahead  # unrelated to `steps_ahead`
         has_changed = (
             stepped
             or bool(event.cuts)
             or event.steps_ahead != previous.steps_ahead
-            or event.ahead != previous.ahead  # how much data the loop wants in reserve
+            or wants_other_data_reserve
         )
         state.loop = event
         self._fragments.carried_out(event)

@@ -10,7 +10,8 @@ its invite. Each tile of an upload (`tile_gate.py`) and its final commit (`commi
 resolved here, so an upload that can't be used is refused at its first tile.
 
 The *core* is the state machine that makes the syncer's decisions, and `open_run().state` is its
-state. Everything here runs on its thread, the control thread.
+state. Everything here runs on its thread, the control thread. `open_run()` refuses the request
+while no site has sent the model's layout yet.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ from atoll.syncer.uploads import MERGED, Reserved
 from atoll.tensors.tiles import Tile, bytes_of
 
 STATUS_OF_CODE = {"closed": 410, "counted": 410, "non_finite": 422}
-"""The HTTP status for a rejected pseudo-gradient, by the reason's code. The default is 409."""
+"""The HTTP status for a rejected pseudo-gradient, by the reason's code: the fragment has had its
+last merge, a newer pseudo-gradient is merged, or values are infinite or NaN. The default is 409.
+"""
 
 _PSEUDO_GRADIENT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
 """Matches learner.incarnation.number, such as `anna.2.17`, without leading zeros."""
@@ -42,8 +45,8 @@ NUMBER = re.compile(r"[0-9]{1,9}\Z")
 class UploadTarget:
     """What an upload's path refers to: one fragment of a pseudo-gradient or of version 0.
 
-    Version 0 gets a made-up `id` with the number 0. `is_done` means that the pseudo-gradient is
-    already merged, or version 0 is on disk, so the bytes are no longer needed.
+    Open uploads are looked up by `(id, fragment)`, so version 0 needs an `id` too. It gets a
+    made-up one that names its sender, with the number 0. Pseudo-gradients are numbered from 1.
     """
 
     id: PseudoGradientId
@@ -51,6 +54,7 @@ class UploadTarget:
     learner: str
     """The sender; empty if that is the operator, or if version 0 is already on disk."""
     is_done: bool
+    """Whether the bytes are no longer needed: they are already merged, or version 0 is on disk."""
 
     @property
     def is_initial(self) -> bool:
@@ -85,8 +89,8 @@ class TransferTargets:
 
     def _initial_target(self, pass_: Pass, claimed_name: str, fragment: int) -> UploadTarget:
         """The target for an upload of a fragment's initial weights (version 0)."""
-        is_saved = fragment in self._driver.open_run().parameters.chains
-        if is_saved:
+        files_by_fragment = self._driver.open_run().parameters.chains
+        if fragment in files_by_fragment:  # its version 0 is already saved
             return UploadTarget(PseudoGradientId("", 0, 0), fragment, "", is_done=True)
         if pass_.allows(Role.OPERATOR) and not claimed_name:
             # The run's operator, not a learner, uploads an earlier run's model to continue it.
@@ -110,10 +114,10 @@ class TransferTargets:
         id = PseudoGradientId(match[1], int(match[2]), int(match[3]))
         _check_name(pass_, id.learner)
         is_in_memory = driver.uploads.find((id, fragment)) is not None
-        is_done = not is_in_memory and self._is_merged_or_refuse(id, fragment)
-        if not is_done:
-            self._reception.check_invite(id.learner, pass_)
-        return UploadTarget(id, fragment, id.learner, is_done)
+        if not is_in_memory and self._is_merged_or_refuse(id, fragment):
+            return UploadTarget(id, fragment, id.learner, is_done=True)
+        self._reception.check_invite(id.learner, pass_)
+        return UploadTarget(id, fragment, id.learner, is_done=False)
 
     def _initialiser(self, claimed_name: str) -> Member:
         """The learner that is sending version 0: `claimed_name`, or the learner that the core
@@ -134,11 +138,12 @@ class TransferTargets:
         pseudo-gradient's ID is known at this point. The core does the full check when the
         pseudo-gradient arrives (`core/method/admission.py`).
         """
-        fate = self._driver.uploads.fate((id, fragment))  # why it was dropped, if that was recent
-        if fate == MERGED:
+        why_dropped = self._driver.uploads.fate((id, fragment))  # only known for recent uploads
+        if why_dropped == MERGED:
             return True
-        if fate is not None:
-            raise rejection_error(fate)
+        if why_dropped is not None:
+            raise rejection_error(why_dropped)
+        # Otherwise, work it out from the core's state.
         state = self._driver.open_run().state
         fragment_state = state.fragments[fragment]
         member = state.roster.members.get(id.learner)
@@ -169,7 +174,8 @@ class TransferTargets:
         try:
             return uploads.open(key, num_bytes, guest_invite=pass_.name if pass_.is_guest else "")
         except Refusal as refused:
-            # Ask the core to free memory, but not for a guest (an untrusted learner).
+            # Queue an event for the core, so that it frees memory before the learner retries. A
+            # guest (an untrusted learner) mustn't be able to trigger that.
             if refused.code == "memory" and not pass_.is_guest:
                 self._context.control.ask(self._driver.open_run().tell, ev.OutOfMemory())
             raise
@@ -207,7 +213,11 @@ def parse_index(what: str, text: str, count: int) -> int:
 
 
 def _check_name(pass_: Pass, learner: str) -> None:
-    """Raise Refusal unless the invite may be used under this learner's name."""
+    """Raise Refusal unless the invite may be used under this learner's name.
+
+    An invite for a pattern such as `gpu-*` fits many names. So callers also use
+    `Reception.check_invite`, which keeps a guest with one from acting as another site.
+    """
     if not pass_.admits(learner):
         text = f"this invite is for {pass_.name}, so it can't be used by {learner}"
         raise Refusal(403, "name", text)

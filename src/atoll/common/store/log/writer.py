@@ -2,7 +2,11 @@
 
 Only one process, the run's *owner*, may write the log. There is no separate lock: a process owns
 the run as long as it succeeds in creating the file with the next entry's number. If another process
-got there first, `Fenced` is raised. The package's docstring says why this is safe.
+got there first, `Fenced` is raised. For example, if the log ends at entry 42, a new owner takes
+over by creating an empty entry 43. The old owner's next write then finds that name taken.
+
+Old entries are deleted once a snapshot replaces them, which frees their numbers. But an owner's
+first entry is kept forever, so even an old owner that was suspended for hours finds it.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from atoll.common.store.log.entries import (
 from atoll.common.store.log.reader import LOG, Cursor, Recovered, read_run
 from atoll.common.store.log.snapshots import SNAPSHOTS
 
-TRIES = 30
+TAKEOVER_ATTEMPTS = 30
 COLLISION_S = 0.1
 """How long to wait if a name is taken but its file isn't visible yet: it may be mid-write."""
 
@@ -43,6 +47,12 @@ class Writer:
     """Appends entries to a run's log, one after another. Only one thread may use it.
 
     If two entries were written at once and only the second succeeded, the log would have a gap.
+
+    Args:
+        blobs: The run's store: a folder or a bucket.
+        end: The position of the log's last entry.
+        owners: The number of the first entry of each earlier owner.
+        is_rollback: Whether this process is `atoll rollback`, which gives the run back afterwards.
     """
 
     def __init__(
@@ -50,29 +60,32 @@ class Writer:
     ) -> None:
         self.owner = Owner(socket.gethostname(), os.getpid(), secrets.token_hex(8), is_rollback)
         self.epoch = end.epoch + 1
+        """Counts the run's owners, including this one."""
         self.owners = (*owners, end.number + 1)
         """The number of the first entry of each earlier owner, and of this owner."""
         self.number = end.number
         """The number of the last entry."""
         self.digest = end.digest
+        """The digest of the last entry. The next one includes it, so that readers notice gaps."""
         self._blobs = blobs
 
     def append(self, facts: Sequence[Fact], usage: Usage | None = None) -> None:
-        """Write the next entry. After this, its facts can be announced.
+        """Write the next entry. Only then may learners be told its facts, such as a new version.
 
         Raises `Fenced` if another process has taken over the run. After other errors, try again
         with the same arguments.
         """
         entry = Entry(self.digest, self.epoch, self.owner, tuple(facts), usage=usage)
         name = entry_name(self.number + 1)
-        digest, body = seal(entry)
+        digest, body = seal(entry)  # the file's body is the digest, then the entry as JSON
         while not self._blobs.create(name, body):
             found = self._blobs.get(name)
             if found == body:
                 break  # an earlier attempt succeeded, but its response was lost
             if found is not None:
-                won = decoded(name, unseal(name, found)[1], Entry)
-                raise Fenced(f"{won.owner}, epoch {won.epoch}", won.owner.is_rollback)
+                _, json_text = unseal(name, found)
+                theirs = decoded(name, json_text, Entry)
+                raise Fenced(f"{theirs.owner}, epoch {theirs.epoch}", theirs.owner.is_rollback)
             time.sleep(COLLISION_S)
         self.number, self.digest = self.number + 1, digest
 
@@ -94,10 +107,11 @@ def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer
     """
     writer = Writer(blobs, run.end, run.owners, is_rollback)
     writer.append([])
-    # That number may have been free only because its entry was deleted while we were frozen.
-    later = own_names(blobs, LOG, after=entry_name(writer.number))
-    snapshots = own_names(blobs, SNAPSHOTS)
-    if later or (snapshots and number_in(snapshots[-1]) > run.end.number):
+    # If this process was suspended after reading the run, the log may have moved on, and that
+    # number was only free because its entry has been deleted. Then there are newer files.
+    later_entries = own_names(blobs, LOG, after=entry_name(writer.number))
+    snapshots = own_names(blobs, SNAPSHOTS)  # sorted by the number of their last entry
+    if later_entries or (snapshots and number_in(snapshots[-1]) > run.end.number):
         raise Fenced("another process has written to the log since this one read it")
     return writer
 
@@ -105,9 +119,9 @@ def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer
 def take_from_syncer(blobs: Blobs, is_rollback: bool = False) -> Writer:
     """Take over a run whose syncer may be running.
 
-    The syncer may write the next entry before we do, so this makes up to `TRIES` attempts.
+    The syncer may write the next entry before we do, so this makes several attempts.
     """
-    for _ in range(TRIES):
+    for _ in range(TAKEOVER_ATTEMPTS):
         with suppress(Fenced):
             return take_over(blobs, read_run(blobs), is_rollback)
     raise StoreError("can't take the run over while its syncer keeps writing: stop it, then retry")
