@@ -2,14 +2,18 @@
 
 The sync interval is the number of steps between two merges of the same fragment of the model. Here,
 a *round* is one sync interval, in which every fragment is transferred once in each direction. A
-*coding* is the compression of a transfer: the run's usual codec, or int2.
+*coding* is the compression of a transfer: the run's usual codec, or int2 (2 bits per value).
+
+A link is *waited for* if the sync interval is made long enough for it. That never pauses training.
+A site that is expected, but whose link hasn't been measured yet, is *awaited*: until it has been,
+the interval allows for an assumed link.
 
 A link has three times for a round. For one that uploads a round in 10 s, downloads one in 20 s, and
-has missed 4 rounds:
+has a *backlog* of 4 rounds that it has yet to download:
 
-    `round_s`             20 s   without its backlog
-    `backlog_s`          100 s   with all of its backlog
-    `catch_up_round_s`    60 s   with as much of its backlog as a round may be lengthened for
+    `round_s`                20 s   the round alone
+    `round_with_backlog_s`  100 s   the round and the whole backlog: 20 + 4 * 20
+    `catch_up_round_s`       60 s   the same, but with at most `MAX_BACKLOG_ROUNDS`: 20 + 2 * 20
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ class SiteLink:
         return self.up_mbit_s if self.up_s >= self.down_s else self.down_mbit_s
 
     @property
-    def backlog_s(self) -> float:
+    def round_with_backlog_s(self) -> float:
         """How long the link needs for a round plus the transfers that have piled up."""
         sending_s = 2 * self.up_s if self.has_piled_up else self.up_s
         return max(sending_s, self.down_s * (1 + self.missed_rounds))
@@ -69,7 +73,7 @@ class SiteLink:
     @property
     def is_catching_up(self) -> bool:
         """Whether the link temporarily needs more time than usual, because of a backlog."""
-        return self.backlog_s > self.round_s
+        return self.round_with_backlog_s > self.round_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +81,9 @@ class SyncInterval:
     """The chosen sync interval and codings, and what has determined them."""
 
     steps: int = 0
-    """The steps that the links need for a round; 0 if unmeasured. If H is larger, H applies."""
+    """The steps that the links need for a round; 0 if unmeasured. The run uses this or the setting
+    H (`Timing.shortest_steps`), whichever is larger.
+    """
     duration_s: float = 0.0
     """`steps` in seconds. It includes `HEADROOM`, unlike `SiteLink.round_s`."""
     link: SiteLink | None = None
@@ -87,7 +93,7 @@ class SyncInterval:
     is_awaiting: bool = False
     """Whether the interval is set by the assumed link of a site that hasn't been measured yet."""
     coding: Coding = USUAL
-    """The fewest bits that the sites which are waited for need, in either direction."""
+    """The strongest compression that any site which is waited for needs, in either direction."""
     down_coding: Coding = USUAL
     """How new versions are encoded. All sites download the same files."""
     up_codings: dict[str, Coding] = field(default_factory=dict, hash=False)
@@ -113,7 +119,7 @@ class Timing:
     merging_s: float = 0.0
     """How long the syncer needs to merge every fragment once."""
     num_needed: int = 1
-    """The run can't do without this many trusted sites, however slow their links are."""
+    """How many trusted sites the run must wait for, however slow their links are."""
     awaited_s: float = 0.0
     """The assumed time for a round at a site that hasn't joined yet; 0 if none is expected."""
     coding_sizes: Mapping[Coding, float] = field(default_factory=dict, hash=False)
@@ -133,13 +139,15 @@ class Timing:
 
     @property
     def floor_s(self) -> float:
-        """How long a round takes even if all measured links are fast."""
+        """The least time for a round, however fast the measured links are: what the syncer needs to
+        merge, or what an awaited site is assumed to need.
+        """
         return max(self.merging_s, self.awaited_s)
 
 
 def catch_up_round_s(site: SiteLink) -> float:
     """How long a round has to be for this site, with some time for its backlog."""
-    return min(site.backlog_s, (1 + MAX_BACKLOG_ROUNDS) * site.round_s)
+    return min(site.round_with_backlog_s, (1 + MAX_BACKLOG_ROUNDS) * site.round_s)
 
 
 def sites_keeping_up(

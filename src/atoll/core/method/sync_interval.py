@@ -68,7 +68,9 @@ def interval_for(sites: Sequence[SiteLink], timing: Timing, current: SyncInterva
     # A link that is over the target but within the headroom isn't waited for, yet most of its work
     # still gets merged. It only counts as too slow if, with its backlog, it exceeds the headroom.
     too_slow = [
-        site for site in sites if site.round_s > target_s and site.backlog_s > HEADROOM * target_s
+        site
+        for site in sites
+        if site.round_s > target_s and site.round_with_backlog_s > HEADROOM * target_s
     ]
     return SyncInterval(
         steps,
