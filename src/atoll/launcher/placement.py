@@ -199,7 +199,7 @@ class PlaceSurvey:
     def _with_current_address(self, part: LeftOff, in_use: Collection[PartAt]) -> LeftOff:
         """Update a left-off part's place, if its machine has come back at another address.
 
-        The run's own parts (`in_use`) don't count as that, or `remove` would stop them.
+        A part of the same name that the run still uses (`in_use`) is no sign of that.
         """
         if part.on in self.unreachable and not part.is_removed:
             for place in self.found:
