@@ -49,7 +49,7 @@ from syncer.processes import running as running_process
 def test_incomplete_request_is_closed_but_learners_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, said: bytes
 ) -> None:
-    monkeypatch.setattr(accept, "HEAD_S", 3.0)
+    monkeypatch.setattr(accept, "SHOW_PASS_S", 3.0)
     with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as stack:
         port = service.address.port
         client = Client(port)
@@ -156,7 +156,7 @@ def test_waiting_out_the_deadline_does_not_count_as_a_pass(
 ) -> None:
     monkeypatch.setattr(new_connections, "MAX_NEW_FOR_STRANGERS", 1)
     monkeypatch.setattr(new_connections, "MIN_NEW_PER_STRANGER", 1)
-    monkeypatch.setattr(accept, "HEAD_S", 0.01)
+    monkeypatch.setattr(accept, "SHOW_PASS_S", 0.01)
     with serving(tmp_path, settings_of(), new=True) as service:
         address = ("127.0.0.1", service.address.port)
         with socket.create_connection(address) as stranger:

@@ -158,7 +158,7 @@ def test_refused_connections_count_against_their_address(
     """Otherwise a stranger, or a guest over its limit, could make any number of handshakes."""
     with monkeypatch.context() as patch:
         patch.setattr(new_connections, "MAX_NEW", 3)
-        patch.setattr(accept, "HEAD_S", 600.0)
+        patch.setattr(accept, "SHOW_PASS_S", 600.0)
         patch.setattr(allowance, "LONGEST_WAIT_S", -1.0)
         http = stack.enter_context(closing(Http(client.port, name="guest")))
         headers = {} if name else {"Authorization": ""}

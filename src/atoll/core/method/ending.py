@@ -48,7 +48,7 @@ def next_to_call(state: MethodState) -> list[Fragment]:
     return uncalled[: max(0, FRAGMENTS_AT_ONCE - num_called)]
 
 
-def is_called(fragment: Fragment, member: Member) -> bool:
+def should_send_last_work(fragment: Fragment, member: Member) -> bool:
     """Whether this learner should send its last work for the fragment now."""
     is_open = fragment.in_last_round and fragment.merge is None and not fragment.final
     return is_open and member.has_stopped and _owes(fragment, member)

@@ -51,7 +51,7 @@ first pseudo-gradient after a restart.
 """
 
 
-def is_called(state: MethodState, fragment: Fragment, member: Member) -> bool:
+def should_answer_round(state: MethodState, fragment: Fragment, member: Member) -> bool:
     """Whether this is a guest that should send a pseudo-gradient for the fragment's open round."""
     is_asked = fragment.round is not None and member.state == LIVE and member.name in state.guests
     return is_asked and member.last_answered_round[fragment.number] < fragment.round_number

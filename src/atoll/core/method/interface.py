@@ -15,10 +15,15 @@ The method imports nothing from the workload, and the workload imports only this
 method. `tests/test_structure.py` enforces both. The workload can only log or send something in the
 calls that get a `Recorder`.
 
-Terms: a *life* lasts from when a site's process joins until it leaves. A *record* is a decision
-that is written to the run's log. A *term* is one site's pseudo-gradient in a merge of one
-*fragment* of the model. A *guest* is a site that isn't trusted. The run's *length* is how much it
-has to train, in tokens or steps.
+The words in this file:
+
+    life      lasts from when a site's process joins until it leaves. `incarnation` is its number
+    member    a site in one of its lives
+    guest     a site that isn't trusted
+    record    a decision that is written to the run's log
+    term      one site's pseudo-gradient in a merge of one *fragment* of the model
+    length    how much the run has to train, in samples, tokens or steps
+    share     the fraction of the training that a dataset gets, if the sites' data differs in kind
 """
 
 from __future__ import annotations
@@ -103,7 +108,7 @@ class Workload(Protocol):
     def finish_data(self, member: MemberView, count_unsaved: bool, out: Recorder) -> None:
         """Record which of a site's data has been merged into the model.
 
-        With `count_unsaved`, merges that are ordered but not on disk yet count as done.
+        With `count_unsaved`, merges that have been started but aren't on disk yet count as done.
         """
 
     def free_data(self, member: MemberView) -> None:
@@ -217,11 +222,14 @@ class Recorder(Protocol):
 
 
 class MemberView(Protocol):
-    """A read-only view of one life of a learner (`Member` in `roster.py`)."""
+    """A read-only view of one life of a learner (`Member` in `roster.py`).
+
+    `first_joined_s`, `stepped_s` and `merged_s` are instants, on the clock of `RunView.now_s`.
+    """
 
     name: str
     incarnation: int  # the life's number
-    state: str  # live, busy, away or left
+    state: str  # "live" (taking steps), "busy" (connected, but not), "away" (unreachable), "left"
     connected: bool
     report: LearnerReport  # its newest report
     step: int  # steps in this life
@@ -235,7 +243,7 @@ class MemberView(Protocol):
     @property
     def has_stopped(self) -> bool: ...  # its loop has stopped training
     @property
-    def own_steps(self) -> int: ...  # including its process's earlier lives
+    def own_steps(self) -> int: ...  # `step`, plus the steps of its process's earlier lives
     @property
     def tokens_per_s(self) -> float: ...
 
@@ -246,10 +254,10 @@ class RosterView(Protocol):
     @property
     def members(self) -> Mapping[str, MemberView]: ...  # also those that have left
     def present(self, name: str) -> MemberView | None: ...  # None if it has left
-    def current(self, name: str, incarnation: int) -> MemberView | None: ...
+    def current(self, name: str, incarnation: int) -> MemberView | None: ...  # present in that life
     def everybody(self) -> Sequence[MemberView]: ...  # all that are present
-    def live(self) -> Sequence[MemberView]: ...
-    def names(self, state: str) -> tuple[str, ...]: ...
+    def live(self) -> Sequence[MemberView]: ...  # all that are taking steps
+    def names(self, state: str) -> tuple[str, ...]: ...  # of those with this `MemberView.state`
 
 
 class FragmentView(Protocol):
@@ -260,22 +268,23 @@ class FragmentView(Protocol):
     data_lead_steps: dict[str, float]  # how far each dataset is ahead of its share
 
     @property
-    def needed_steps(self) -> int: ...  # the most that the links needed for a recent round
+    def needed_steps(self) -> int:
+        """The longest time that the network needed for a recent round, in training steps."""
 
 
 class RunView(Protocol):
     """A read-only view of the method's state (`MethodState` in `state.py`)."""
 
     now_s: float
-    phase: str
+    phase: str  # such as `states.TRAINING`
     proposed_phase: str  # the next phase while it is being written to disk, or empty
     outcome: Outcome | None
     new_site_s: float  # when the newest site joined, or training began if that was later
     incarnation: int  # the number of the newest life
     trained_tokens: int  # merged or not
     merged_length: int  # how much of the run's length is merged
-    usual_step: UsualStep
-    interval: SyncInterval
+    usual_step: UsualStep  # the median tokens and duration of a trusted site's step
+    interval: SyncInterval  # how many steps the network needs per round, and whose link is too slow
     is_new_model: bool  # the last merge treated the model as trained from scratch
     guests: dict[str, int]  # the tokens per step that each guest's invite allows, or 0
     joining_processes: dict[str, str]  # by site, the process whose new life isn't on disk yet
@@ -286,9 +295,23 @@ class RunView(Protocol):
     @property
     def fragments(self) -> Sequence[FragmentView]: ...
     @property
-    def needed_steps(self) -> int: ...  # the maximum over all fragments
-    def trusted(self) -> Sequence[MemberView]: ...
-    def joining(self) -> Mapping[str, Fields]: ...  # trusted sites' records not yet on disk
-    def has_enough_sites(self, settings: ProtocolSettings) -> bool: ...
-    def tokens_per_step(self, name: str) -> float: ...
-    def merged_step(self, name: str, count_unsaved: bool) -> int: ...  # in every fragment
+    def needed_steps(self) -> int:
+        """The largest `FragmentView.needed_steps`."""
+
+    def trusted(self) -> Sequence[MemberView]:
+        """The members that joined as trusted sites and haven't left."""
+
+    def joining(self) -> Mapping[str, Fields]:
+        """The records of the trusted sites whose new lives aren't on disk yet, by name."""
+
+    def has_enough_sites(self, settings: ProtocolSettings) -> bool:
+        """Whether there are enough trusted sites for any work to be merged."""
+
+    def tokens_per_step(self, name: str) -> float:
+        """The tokens in a site's step, capped at the usual number until its first merge."""
+
+    def merged_step(self, name: str, count_unsaved: bool) -> int:
+        """The step up to which a site's work is merged into every fragment.
+
+        With `count_unsaved`, merges that have been started but aren't on disk yet count as done.
+        """

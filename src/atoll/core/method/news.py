@@ -14,8 +14,9 @@ two fragments and learner b, which has heard message 7:
     version 6 of fragment 1 is out           10   version 6 of fragment 1
 
 Message 9 repeats version 4, because b hadn't reported in between. So b misses nothing if message 8
-is lost. If message 9 is lost too, b keeps reporting "heard 7", and after `beat_s` the syncer sends
-a new message. After a syncer restart, every learner counts as having heard nothing.
+is lost. If message 9 is lost too, b keeps reporting "heard 7", and a heartbeat later the syncer
+sends a new message. Each start of the syncer is a new *epoch*, in which every learner counts as
+having heard nothing.
 
 **A change without a stamp would never be sent**, so fragments are stamped in only one place
 (`Rounds.mark_changed`).
@@ -57,11 +58,13 @@ def news_for(
     # If a pseudo-gradient was refused, its round may still want another one: repeat the call.
     to_repeat = {fate.fragment for fate in fates}
     # Also repeat the calls for the last work of a run, until that work has arrived.
-    to_repeat |= {each.number for each in state.fragments if ending.is_called(each, member)}
+    for fragment in state.fragments:
+        if ending.should_send_last_work(fragment, member):
+            to_repeat.add(fragment.number)
     fragments = [
         _fragment_news(state, fragment, member, settings)
         for fragment in state.fragments
-        if fragment.version >= 0
+        if fragment.version >= 0  # its initial weights are saved
         and (fragment.changed_in_news > heard or fragment.number in to_repeat)
     ]
     warning = member.warning or link_warnings(state.interval).get(member.name, "")
@@ -73,8 +76,8 @@ def news_for(
         incarnation=member.incarnation,
         phase=state.phase,
         why=state.why,
-        run=workload.orders_for(member),
-        initialise=state.is_asked_for_initial(member),
+        run=workload.orders_for(member),  # the progress, and the learner's data and learning rate
+        initialise=state.is_asked_for_initial(member),  # whether to upload the initial weights
         fragments=tuple(fragments),
         fates=fates,
         warning=warning or workload.warning_for(member),
@@ -125,11 +128,12 @@ def _fragment_news(
         merged_number, merged_in = last_merged.number, last_merged.version
 
     # `call` is the number of the calling round, and `tau` is how many steps that round may take.
+    # A round doesn't wait for guests (untrusted sites), but calls them too.
     round = fragment.round
-    if round and (round.awaits(member.name) or guests.is_called(state, fragment, member)):
+    if round and (round.awaits(member.name) or guests.should_answer_round(state, fragment, member)):
         call = round.number
         tau = min(round.steps_to_install, settings.H)  # learners refuse a tau above H
-    elif ending.is_called(fragment, member):  # the run is ending, and wants the last work
+    elif ending.should_send_last_work(fragment, member):
         call, tau = fragment.round_number, settings.H
     else:
         call, tau = 0, 1  # no call
@@ -153,16 +157,16 @@ def fates_of(
     is reported together with the version that contains it.
     """
     fates = []
-    uploads = [(each, False) for each in member.report.sending]
-    uploads += [(each, True) for each in member.report.sent]
-    for pseudo_gradient, is_sent in uploads:
+    in_progress = [(each, False) for each in member.report.sending]
+    finished = [(each, True) for each in member.report.sent]
+    for pseudo_gradient, is_sent in in_progress + finished:
         fragment = state.fragments[pseudo_gradient.fragment]
         if fragment.has_merged(pseudo_gradient.id) or fragment.has(pseudo_gradient.id):
             continue  # it is merged, or is here and waits for its merge
         why = refusal(pseudo_gradient, fragment, member, settings)
         if why is None and not is_sent:
             continue  # the upload is still in progress
-        if why is None:  # the upload was lost, for example in a syncer restart
+        if why is None:  # the upload was lost, for example in a syncer restart: ask for it again
             why = Reason(msg.WANTED, "its bytes are not here")
         elif why.code == "dropped":  # give the original reason for the drop
             why = member.dropped_why[pseudo_gradient.fragment]

@@ -1,8 +1,9 @@
 """Detects non-IID data from the sites' training, without seeing the data.
 
-Different fingerprints prove nothing, because two shards of one corpus are IID. So the syncer
-watches each trusted site for a while after it joins (`merges.py`), and looks for two signs. These
-numbers are from a classifier at two sites (`studies/own_data`):
+That two datasets differ proves nothing, because two shards of one corpus are IID. So the syncer
+watches each trusted site for a while after it joins (`merges.py`), and looks for two signs: its
+updates oppose the other sites', or its loss is far above theirs. These numbers are from a
+classifier at two sites (`studies/own_data`):
 
                                        random shards   four labels each
     equal speeds: cosine of updates    +0.2 to +0.5    -0.1 to -0.2       a and b undo each other
@@ -11,6 +12,9 @@ numbers are from a classifier at two sites (`studies/own_data`):
 A sign has to be too large for chance. Watching ends early in the run, because a model that has seen
 two shards many times shows the same signs. In doubt, data counts as IID. Once a sign is found, the
 decision is final, and `shares.py` acts on it.
+
+`Signs` collects the evidence for that decision. `RecentLosses` plays no part in it: it shows how
+well the model fits a site's data throughout the run, for `share_weights.py` and `share_status.py`.
 """
 
 from __future__ import annotations
@@ -26,13 +30,18 @@ OPPOSED_COSINE = -0.02
 LAG_STEPS = 3
 """A slow site installs only a few fragments per step, so its model is about this many steps old."""
 MARGINS = {4: 0.4, 16: 0.1}
-"""For a number of losses: how far their mean may exceed the lowest site's, times (1 + that loss).
+"""Two tests of a site's losses, as {number of losses: margin}.
 
-A few losses reveal a large gap quickly, and more losses reveal a small gap.
+The mean of the last 4 losses may exceed the best site's loss by 0.4 * (1 + that loss), and the mean
+of the last 16 by 0.1 * (1 + that loss). So a large gap shows quickly, and a small gap eventually.
 """
+MIN_LOSSES = min(MARGINS)
+"""With fewer losses than this, a site's mean loss is unknown."""
+NUM_AVERAGED_LOSSES = 8
+"""How many of a site's latest losses its mean loss includes."""
 NUM_KEPT_LOSSES = max(MARGINS) + LAG_STEPS
 """How many losses `Signs` keeps."""
-RECENT = 32
+NUM_RECENT_LOSSES = 32
 """How many losses `RecentLosses` keeps."""
 WATCHED_SHARE = 0.2
 """A site's losses are judged for this fraction of the run, but at least until `Signs` is full."""
@@ -53,12 +62,14 @@ class Signs:
     losses: list[float] = field(default_factory=list)
     """The site's latest losses."""
     lowest_losses: list[float] = field(default_factory=list)
-    """For each entry of `losses`, the lowest loss of any site at that time."""
+    """For each entry of `losses`, the lowest loss of any site at that time; infinite if unknown."""
 
     @property
     def loss(self) -> float:
-        """The site's recent mean loss; infinite until it has reported four losses."""
-        return mean_of(self.losses[-8:]) if self.num_losses >= min(MARGINS) else math.inf
+        """The site's recent mean loss; infinite until it has reported `MIN_LOSSES`."""
+        if self.num_losses < MIN_LOSSES:
+            return math.inf
+        return mean_of(self.losses[-NUM_AVERAGED_LOSSES:])
 
     def add_loss(self, loss: float, lowest: float) -> None:
         """Add a loss. A repeated value is ignored: it means that the loop reported no new loss."""
@@ -67,11 +78,15 @@ class Signs:
             self.losses = [*self.losses, loss][-NUM_KEPT_LOSSES:]
             self.lowest_losses = [*self.lowest_losses, lowest][-NUM_KEPT_LOSSES:]
 
-    def opposes(self, cosine: float) -> bool:
-        """Add a merge's cosine. Returns whether this site's updates oppose the other sites'."""
+    def try_add_cosine(self, cosine: float) -> bool:
+        """Add a merge's cosine. Returns False instead if the site's merges are no longer judged."""
         if len(self.cosines) >= MAX_COSINES:
             return False
         self.cosines.append(cosine)
+        return True
+
+    def opposes_others(self) -> bool:
+        """Whether the cosines show that this site's updates oppose the other sites'."""
         limit = min(OPPOSED_COSINE, -_chance_limit(noise_of(self.cosines), len(self.cosines)))
         return len(self.cosines) >= MIN_COSINES and mean_of(self.cosines) < limit
 
@@ -88,7 +103,8 @@ class Signs:
         # A slow site may lag, so compare each loss with the lowest loss `LAG_STEPS` reports ago.
         # The first reports have no earlier value, and use the first.
         lagged = self.lowest_losses[:1] * LAG_STEPS + self.lowest_losses
-        gaps = [own - low for own, low in zip(self.losses, lagged, strict=False) if low < math.inf]
+        pairs = zip(self.losses, lagged, strict=False)
+        gaps = [own - lowest for own, lowest in pairs if lowest < math.inf]
         noise = max(noise_of(self.losses), noise_of(best.losses))
         for count, margin in MARGINS.items():
             allowed = margin * (1 + abs(best.loss)) + _chance_limit(noise, count)
@@ -106,12 +122,14 @@ class RecentLosses:
     def add(self, loss: float) -> None:
         """Note a reported loss, unless it repeats the last."""
         if loss not in self.losses[-1:]:
-            self.losses = [*self.losses, loss][-RECENT:]
+            self.losses = [*self.losses, loss][-NUM_RECENT_LOSSES:]
 
     @property
     def recent(self) -> float:
-        """The mean of the last eight losses; 0 until there are four."""
-        return mean_of(self.losses[-8:]) if len(self.losses) >= min(MARGINS) else 0.0
+        """The site's recent mean loss; 0 until it has reported `MIN_LOSSES`."""
+        if len(self.losses) < MIN_LOSSES:
+            return 0.0
+        return mean_of(self.losses[-NUM_AVERAGED_LOSSES:])
 
 
 def _chance_limit(noise: float, count: int) -> float:

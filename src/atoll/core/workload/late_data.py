@@ -13,6 +13,10 @@ site has used up the run while another site was still loading its model. Two rul
 An example with a length of 400 steps and equal shares: site a trains 200 steps alone, and waits.
 Site b joins with very different data. The run grows to 600 steps, and the sites divide the other
 400, so b still gets its 200.
+
+*Work* is an amount of training, in the unit of the run's length. A site's data is *known* once the
+site has taken a few steps. Its *fingerprint* identifies its dataset, and sites with the same
+dataset have the same `data_key`. The run expects `settings.M` sites.
 """
 
 from __future__ import annotations
@@ -32,12 +36,13 @@ from atoll.core.workload.state import WorkloadState
 
 REVEALING_STEPS = 8
 """After this many steps, a site's losses show whether its data is very different."""
-NEGLIGIBLE = 0.05
+MIN_GROWTH = 0.05
 """The run isn't lengthened by less than this fraction."""
 HALF_KEPT = (
     "half of the budget is kept for up to {:g} s, for a site that hasn't shown its data yet. If no "
     'such site will come, start runs with a lower M, or with [run] data = "iid"'
 )
+"""What the run's status says while rule 1 makes the sites wait."""
 
 
 def is_second_half_reserved(
@@ -59,13 +64,15 @@ def is_second_half_reserved(
 def _is_data_awaited(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> bool:
     """Whether some expected site's data is unknown, and may differ from the others'."""
     known = sites_with_known_data(state, settings, run)
-    is_undecided = is_watching_for_non_iid(state, run)
-    if is_undecided and _looks_iid(state, known):
+    may_be_iid = is_watching_for_non_iid(state, run)  # no sign of non-IID data was seen yet
+    if may_be_iid and _seem_to_have_same_data(state, known):
         return False
     if arrivals.num_to_come(state, settings.M):  # some of the M expected sites haven't joined
         return True
-    has_extra_sites = len(state.view.processes) > settings.M  # the run doesn't wait for those
-    if not is_undecided or has_extra_sites:
+    if not may_be_iid:  # the sites already have shares, and rule 2 applies
+        return False
+    num_ever_joined = len(state.view.processes)
+    if num_ever_joined > settings.M:  # the run doesn't wait for extra sites
         return False
     # All have joined. Wait for any dataset on which no site has taken enough steps.
     keys = {name: data_key(name, site, run) for name, site in expected_sites(state).items()}
@@ -77,11 +84,12 @@ def sites_with_known_data(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings
 ) -> list[str]:
     """The sites that have taken enough steps for their losses to reveal non-IID data."""
-    step_size: float = state.length.largest_step_work
+    work_per_step: float = state.length.largest_step_work
     if run.unit == "tokens":
         members = state.view.roster.everybody()
-        step_size = max([1.0, *(member.tokens / member.step for member in members if member.step)])
-    run_steps = state.length.total(run) / step_size
+        tokens_per_step = [member.tokens / member.step for member in members if member.step]
+        work_per_step = max([1.0, *tokens_per_step])
+    run_steps = state.length.total(run) / work_per_step
     # In a tiny run, a quarter of one site's steps has to be enough.
     enough = min(REVEALING_STEPS, run_steps / (4 * settings.M))
     reported = {member.name: member.own_steps for member in state.view.trusted()}
@@ -89,12 +97,15 @@ def sites_with_known_data(
     return [name for name, site in sites if max(site.merged_steps, reported.get(name, 0)) >= enough]
 
 
-def _looks_iid(state: WorkloadState, known: list[str]) -> bool:
-    """Whether the data of two sites is known, and no fingerprint suggests that any data differs."""
+def _seem_to_have_same_data(state: WorkloadState, known: list[str]) -> bool:
+    """Whether the sites, at least two, all have the same fingerprint. If none has a fingerprint,
+    two of them have to be among `known`, the sites that have taken enough steps.
+    """
     sites = expected_sites(state)
-    examined = [name for name, site in sites.items() if site.fingerprint or name in known]
-    # A site without a fingerprint has "", so a mix of sites with and without one doesn't pass.
-    return len(examined) > 1 and len({site.fingerprint for site in sites.values()}) == 1
+    fingerprints = {site.fingerprint for site in sites.values()}
+    if fingerprints == {""}:  # no site has a fingerprint
+        return len([name for name in sites if name in known]) > 1
+    return len(fingerprints) == 1 and len(sites) > 1
 
 
 def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> int:
@@ -104,7 +115,8 @@ def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
     """
     length, sites = state.length, expected_sites(state)
     shares = shares_among(sites, state, settings, run)
-    counted: dict[str, float] = {}  # the merged work that has counted, by dataset
+    # The merged work by dataset. Steps that were too far ahead of their share didn't count.
+    counted: dict[str, float] = {}
     for name, site in sites.items():
         key = data_key(name, site, run)
         counted[key] = counted.get(key, 0.0) + site.counted_steps * length.step_work(site.step_size)
@@ -112,12 +124,13 @@ def extra_length(state: WorkloadState, settings: ProtocolSettings, run: RunSetti
     stays_in_training = state.view.phase == TRAINING and not state.view.proposed_phase
     if not stays_in_training or not all_counted or length.loops_end_the_run(run):
         return length.extra_work
-    # A run doesn't grow for a latecomer whose own data the user hasn't declared.
+    # A run only grows for its first sites, and for sites that the user gave their own data.
     if not all(length.may_grow_for(name, site.plan, run) for name, site in sites.items()):
         return length.extra_work
-    # With equal shares and work of 200 and 50, 100 is balanced. The other 150 is added.
+    # `balanced` is the most work that has the proportions of the shares. With equal shares and work
+    # of 200 and 50, that is 100. The other 150 is the surplus, which the run trains in addition.
     balanced = min(amount / shares[key] for key, amount in counted.items())
     merged = state.view.merged_length
     surplus = round(merged * (1 - balanced / all_counted))
-    has_grown = surplus > length.extra_work + NEGLIGIBLE * length.total(run)
-    return surplus if has_grown else length.extra_work
+    is_worth_growing = surplus > length.extra_work + MIN_GROWTH * length.total(run)
+    return surplus if is_worth_growing else length.extra_work

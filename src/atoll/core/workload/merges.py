@@ -156,7 +156,7 @@ def _look_for_sign(
         if name not in signs_of:
             continue
         signs = signs_of[name]
-        if signs.opposes(cosine):
+        if signs.try_add_cosine(cosine) and signs.opposes_others():
             return f"the work of {name} opposes that of the others"
         has_other_data = dataset_of[name] != dataset_of[best]
         merged, length = state.view.merged_length, state.length.total(run)

@@ -14,7 +14,7 @@ from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import TRAINING
 from atoll.core.wording import enumerated
-from atoll.core.workload.iid import RECENT, mean_of
+from atoll.core.workload.iid import NUM_RECENT_LOSSES, mean_of
 from atoll.core.workload.shares import (
     data_key,
     data_keys,
@@ -109,7 +109,7 @@ def bad_fit_warning(state: WorkloadState, run: RunSettings) -> str:
     sites = {
         name: site
         for name, site in expected_sites(state).items()
-        if len(site.losses.losses) == RECENT  # it has reported enough losses to be judged
+        if len(site.losses.losses) == NUM_RECENT_LOSSES  # enough losses to be judged
     }
     datasets = {data_key(name, site, run) for name, site in sites.items()}
     if run.distribution == "iid" or len(datasets) < 2:

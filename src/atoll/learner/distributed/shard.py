@@ -1,11 +1,13 @@
 """Holds a process's shard of the published model, and does the arithmetic of cuts and installs.
 
 The shard is the last installed version of the values that this process owns, in fp32 in host
-memory. With `theta` for the model's current values and `published` for the shard:
+memory. A *cut* (`encode`) computes the pseudo-gradient to upload. An *install* (`prepare`) brings
+the `next` version from the syncer into the model, and may keep the local progress that isn't merged
+yet. With `theta` for the model's current values and `published` for the shard:
 
-    cut                encode(theta - rounded(published))
-    install, "set"     theta <- rounded(next)
-    install, "keep"    theta <- theta + (rounded(next - accepted) - rounded(published))
+    cut                          encode(theta - rounded(published))
+    install                      theta <- rounded(next)
+    install, keeping progress    theta <- theta + (rounded(next - accepted) - rounded(published))
 
 `rounded` converts to the dtype of the model's tensor. Without it, a bf16 model's rounding error
 would count as training. Differences are also taken in that dtype, which is exact for close values.
@@ -19,10 +21,15 @@ their values, and an install always overwrites them.
 The shard is updated in place (`advance`) after the install, so there is never a second copy. This
 module never touches the model: values are passed in and out in a `Staging`.
 
-A fragment is transferred in files called *tiles*, made of *blocks* of `ALIGN` (256) values.
-A *slice* is a range of one tensor that this process owns, and its *portion* of a tile is all blocks
-that contain such slices (`division.py`). A portion is processed in cache-sized *windows*. In a
-window, values of other processes may lie between the slices: they are filled in, or skipped.
+The model is divided as follows (`division.py`):
+
+    fragment   the part of the model that one cut or install handles
+    tile       the part of a fragment that is transferred as one file
+    block      `ALIGN` (256) values of a tile. A *shared* block may have several owners
+    slice      a range of one tensor that this process owns. `Placed` locates it in its portion
+    portion    all blocks of a tile that contain this process's slices
+    window     a cache-sized range of a portion. Values of other processes may lie between its
+               slices: they are filled in, or skipped
 """
 
 from __future__ import annotations
@@ -64,7 +71,7 @@ class NotFiniteError(ValueError):
 class _Overlap:
     """The values that a slice and a window have in common, and their indices in each."""
 
-    part: Slice
+    owned: Slice
     """Atoll's slice of a tensor. The two other fields are Python slices or index tensors."""
     in_slice: slice
     in_window: slice | Tensor
@@ -118,19 +125,22 @@ class ModelShard:
             given   parameters   the difference from the shard, which is the pseudo-gradient
             given   buffers      the values, in fp32
             None    either       the values, losslessly
+
+        The result also has unencoded copies of the shared blocks, of which each owner only knows
+        its own values.
         """
-        found = []
+        encoded = []
         for portion, values, windows in self._portions_of(fragment):
             is_bf16 = all(window.dtype == torch.bfloat16 for window in windows)
             lossless: Codec = "bf16" if is_bf16 else "fp32"
             file = TileFile.empty(portion.tile.codec(codec) if codec else lossless, portion.size)
+            encodes_change = codec is not None and not portion.tile.is_buffer
             shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
             for window in windows:
                 published, start = values[window.at], window.at.start
                 model = published if copied is None else _gather_window(window, copied, published)
-                if codec is not None and not portion.tile.is_buffer:
-                    # A pseudo-gradient of parameters: encode the change.
-                    self._kernels.cut_(model, published, file, start)
+                if encodes_change:
+                    self._kernels.cut_(model, published, file, start)  # writes it to `file`
                     if len(shared):  # rare, so recompute the change that the kernel discards
                         _copy_shared_blocks(portion, start, change_of(model, published), shared)
                 else:
@@ -145,8 +155,8 @@ class ModelShard:
             if not file.is_finite():
                 name = _name_of_non_finite(portion, copied)
                 raise NotFiniteError(f"{name} has infinite or NaN values")
-            found.append(Encoded(file, shared))
-        return found
+            encoded.append(Encoded(file, shared))
+        return encoded
 
     def prepare(
         self,
@@ -154,19 +164,21 @@ class ModelShard:
         updates: Sequence[TileUpdate],
         accepted: Sequence[TileFile],
         scale: float,
-        keeps: bool,
+        keeps_progress: bool,
         out: Staging,
     ) -> None:
-        """Decode an install into `out`. With `keeps`, the result has to be added to the model's
-        parameters. Otherwise it replaces them. The shard doesn't change.
+        """Decode an install into `out`. With `keeps_progress`, the result has to be added to the
+        model's parameters. Otherwise it replaces them. The shard doesn't change.
 
-        `updates` has an item for each portion: the new version is its full copy, or else the shard,
-        plus its increments. `accepted` is this learner's pseudo-gradient, also by portion, which
-        the new version contains with the factor `scale`. It is empty if there is none.
+        `updates` has a pair `(full, increments)` for each portion. The new version is `full` plus
+        the increments or, if no full copy was downloaded, the shard plus the increments.
+
+        `accepted` is this learner's pseudo-gradient, also by portion, which the new version
+        contains with the factor `scale`. It is empty if there is none.
         """
         for number, (portion, values, windows) in enumerate(self._portions_of(fragment)):
             full, increments = updates[number]
-            is_added = keeps and not portion.tile.is_buffer
+            is_added = keeps_progress and not portion.tile.is_buffer
             terms = [(increment, 1.0) for increment in increments]
             if is_added and accepted:
                 terms.append((accepted[number], -scale))
@@ -247,10 +259,10 @@ def _gather_window(window: _Window, copied: Staging, published: Tensor) -> Tenso
     """
     if window.is_one_slice:
         (overlap,) = window.overlaps
-        return copied[overlap.part][overlap.in_slice].to(HOST)
+        return copied[overlap.owned][overlap.in_slice].to(HOST)
     model = published.to(window.dtype, copy=True)
     for overlap in window.overlaps:
-        model[overlap.in_window] = copied[overlap.part][overlap.in_slice].to(HOST)
+        model[overlap.in_window] = copied[overlap.owned][overlap.in_slice].to(HOST)
     return model
 
 
@@ -258,13 +270,13 @@ def _gather_window(window: _Window, copied: Staging, published: Tensor) -> Tenso
 def _scattering(window: _Window, out: Staging) -> Iterator[Tensor]:
     """Provide host memory for a window's values, and copy them to `out` when the block ends."""
     first = window.overlaps[0]
-    if window.is_one_slice and out[first.part].is_cpu:
-        yield out[first.part][first.in_slice]
+    if window.is_one_slice and out[first.owned].is_cpu:
+        yield out[first.owned][first.in_slice]
         return
     values = torch.empty(window.at.stop - window.at.start, dtype=window.dtype, device=HOST)
     yield values
     for overlap in window.overlaps:
-        out[overlap.part][overlap.in_slice].copy_(values[overlap.in_window])
+        out[overlap.owned][overlap.in_slice].copy_(values[overlap.in_window])
 
 
 def _only_own(window: _Window, values: Tensor) -> Tensor:

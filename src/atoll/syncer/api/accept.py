@@ -5,10 +5,11 @@ access credential in an invite. `NewConnections` limits their number, and this m
 lifetime. The life of a connection:
 
     accepted    It is counted as new, or closed at once if its address has too many.
-    routed      If it carries tensors (`lanes.py`), it is *handed* to a merger, the worker that
-                receives and serves them. Otherwise it goes to the HTTP server.
+    routed      A connection for tensors names a *lane* in its first message (`lanes.py`). It is
+                *handed* to that lane's merger, the worker that receives and serves the tensors.
+                Any other connection goes to the HTTP server.
     admitted    A request has shown a valid pass (`authorize.py`, `tile_gate.py`).
-    timed out   Or it is still new `HEAD_S` after it was routed, and is closed.
+    timed out   Or it is still new `SHOW_PASS_S` after it was routed, and is closed.
 """
 
 from __future__ import annotations
@@ -36,9 +37,10 @@ log = logging.getLogger("atoll.syncer")
 
 HANDSHAKE_S = 10.0
 """How long to wait for a connection's first message, and then for its TLS handshake."""
-HEAD_S = 10.0
+SHOW_PASS_S = 10.0
 """How long a new connection may take to show a pass."""
 LOG_AGAIN_S = 60.0
+"""How long to wait before a warning is repeated."""
 ACCEPT_RETRY_S = 0.1
 """How long to wait when the process has no file descriptors left."""
 BACKLOG = 512
@@ -72,6 +74,7 @@ class Connections:
 
     def __init__(self) -> None:
         self.new = NewConnections()
+        """The connections that have yet to show a pass. It knows each by its aiohttp handler."""
         self._connection_numbers = count(1)
         self._handshakes: set[asyncio.Task[None]] = set()
         """The tasks that wait for a connection's first bytes, or for its TLS handshake."""
@@ -138,7 +141,7 @@ class Connections:
             self._serve_or_close(connection, str(address[0]))
 
     def _serve_or_close(self, connection: socket.socket, host: str) -> None:
-        protocol = self._make_protocol()
+        protocol = self._make_protocol()  # identifies the connection, even if a merger gets it
         if not self.new.try_add(protocol, host):
             if self._throttle.allows("refused"):
                 log.warning(
@@ -178,5 +181,6 @@ class Connections:
         except (OSError, ssl.SSLError, TimeoutError) as error:
             log.debug("a connection failed in its handshake: %s", error)
             connection.close()
-        finally:  # a failed connection also counts for `HEAD_S`, which limits the handshake rate
-            self._loop.call_later(HEAD_S, self.new.close_if_new, protocol, number)
+        finally:
+            # A failed connection also stays counted this long, which limits the handshake rate.
+            self._loop.call_later(SHOW_PASS_S, self.new.close_if_new, protocol, number)

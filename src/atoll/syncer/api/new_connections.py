@@ -24,7 +24,7 @@ MAX_NEW_IN_ALL = 16384
 """The limit on new connections from all addresses. Each may fill buffers of about 1 MB."""
 MAX_NEW_FOR_STRANGERS = 256
 """Replaces `MAX_NEW_IN_ALL` for strangers. Each connection costs a TLS handshake on the thread that
-makes the syncer's decisions, and this limit allows about 25 a second (256 per `accept.HEAD_S`).
+makes the syncer's decisions, and this allows about 25 a second (256 per `accept.SHOW_PASS_S`).
 With more than 64 addresses, `MIN_NEW_PER_STRANGER` raises the limit.
 """
 MIN_NEW_PER_STRANGER = 4
@@ -121,8 +121,8 @@ class NewConnections:
     def _stop_counting(self, protocol: web.RequestHandler) -> None:
         """Stop counting a connection as new.
 
-        A connection that never shows a pass is counted for the full `accept.HEAD_S`, even if it
-        closes earlier. That limits the rate of TLS handshakes per address.
+        A connection that never shows a pass is counted for the full `accept.SHOW_PASS_S`, even if
+        it closes earlier. That limits the rate of TLS handshakes per address.
         """
         host = self._hosts.pop(protocol)
         self._num_new_by_host[host] -= 1

@@ -1,5 +1,9 @@
 """Runs mergers as Ray actors, one on each machine of a cluster, if `[service] ray` is set.
 
+A *merger* is a worker of the syncer that does the arithmetic for some of the model's *tiles*
+(chunks of its weights). The syncer calls `connect` and `start_actors`, and gets a `MergerActor` for
+each machine, which forwards calls to the `_Actor` there.
+
 Ray only starts the mergers and carries their calls. Tensors travel through the run's bucket,
 because Ray's object store costs four times as much per byte as a TLS socket. Actors aren't
 restarted: if one is lost, the syncer restarts its service with the machines that are available by
@@ -30,7 +34,7 @@ from atoll.syncer.merger.orders import STORE_FAILED, Failure, MergerSetup
 from atoll.syncer.merger.process import MAX_CALLS
 
 CONNECT_S = 10.0
-BUCKET_KEYS = ("AWS_", "GOOGLE_", "AZURE_")
+CREDENTIAL_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
 """The prefixes of the environment variables with bucket credentials, which the actors inherit."""
 
 log = logging.getLogger("atoll.syncer")
@@ -39,14 +43,18 @@ log = logging.getLogger("atoll.syncer")
 class _Actor:
     """Wraps a `Merger` in Ray's worker process, and returns failures as values."""
 
-    def __init__(self, setup: MergerSetup, last_entry: str, keys: dict[str, str]) -> None:
+    def __init__(self, setup: MergerSetup, last_entry: str, credentials: dict[str, str]) -> None:
+        """`last_entry` names the newest file in the run's log. `credentials` are environment
+        variables from the syncer's machine.
+        """
         from atoll.syncer.merger.merger import Merger
 
-        os.environ.update(keys | dict(os.environ))  # the machine's own variables take precedence
+        os.environ.update(credentials | dict(os.environ))  # this machine's own take precedence
         blobs, self._store = store_at(setup.store), setup.store
-        # Check that this machine sees the run's log. Read the entry by name first, because a
-        # network disk may return an outdated listing.
-        self._sees_run = bool(blobs.get(last_entry) or own_names(blobs, LOG, last_entry))
+        # Check that this machine sees that log entry, or a later one. Read the entry by name first,
+        # because a network disk may return an outdated listing.
+        self._sees_run = bool(blobs.get(last_entry) or own_names(blobs, LOG, after=last_entry))
+        # Limit the outer momentum in memory by this machine's size, not by the syncer's.
         state_bytes = int(machine.STATE_SHARE * machine.memory_bytes())
         self._merger = Merger(replace(setup, state_bytes=state_bytes), blobs)
 
@@ -76,7 +84,7 @@ class MergerActor:
     def _finished(self, result: Future[Any], started: Future[Any]) -> None:
         error = started.exception()
         if error is not None:
-            why = " ".join(str(error).split())[-400:]
+            why = " ".join(str(error).split())[-400:]  # the end of Ray's traceback, on one line
             if "No module named" in str(error) or "pickle.loads" in str(error):
                 why += ": install the same version of Atoll on every machine of the cluster"
             result.set_exception(MergerLost(f"{self._name} is lost: {why}"))
@@ -106,7 +114,8 @@ def connect(address: str) -> None:
         raise ValueError("[service] ray needs Ray: run pip install 'ray[client]'") from error
     on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
-        head = urlsplit(f"//{address.rpartition('/')[2]}")
+        host_and_port = address.rpartition("/")[2]  # without a scheme such as ray://
+        head = urlsplit(f"//{host_and_port}")
         if head.port:  # try it ourselves first, because Ray would keep trying for minutes
             socket.create_connection((head.hostname, head.port), CONNECT_S).close()
         if not ray.is_initialized():
@@ -147,15 +156,26 @@ def start_actors(setup: MergerSetup, blobs: Blobs) -> list[MergerActor]:
         raise MergerLost("the Ray cluster has no machine with CPUs left")
     # The actor reserves no CPUs, so that Ray never leaves it queued. Don't run other work on these
     # machines.
-    kind = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
-    keys = {name: value for name, value in os.environ.items() if name.startswith(BUCKET_KEYS)}
-    actors, last_entry = [], own_names(blobs, LOG)[-1]
+    actor_class = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
+    credentials = {
+        name: value for name, value in os.environ.items() if name.startswith(CREDENTIAL_PREFIXES)
+    }
+    last_entry = own_names(blobs, LOG)[-1]  # the newest file in the run's log
+    actors = []
     for number, node in enumerate(sorted(nodes, key=lambda node: node["NodeID"])):
         threads = max(setup.num_threads, int(node["Resources"]["CPU"]))
-        own = replace(setup, number=number, num_mergers=len(nodes), num_threads=threads, scratch="")
+        node_setup = replace(
+            setup,
+            number=number,
+            num_mergers=len(nodes),
+            num_threads=threads,
+            scratch="",  # use that machine's temporary folder
+        )
         place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
         name = f"merger {number} on {node['NodeManagerHostname']}"
-        actor = kind.options(scheduling_strategy=place).remote(own, last_entry, keys)
+        actor = actor_class.options(scheduling_strategy=place).remote(
+            node_setup, last_entry, credentials
+        )
         actors.append(MergerActor(actor, name))
     log.info("started a merger on each of the %d machines of the Ray cluster", len(actors))
     return actors
