@@ -8,7 +8,8 @@ where it runs. The driver (`up.py`) polls the syncer for the run's status, then 
 a part's new state is never older than the status that comes with it.
 
 A part's `phase` is "waiting" (queued), "running", "over" (exited with 0), "failed" or "stopped". It
-`is_active` in the first two. Its `node` is what the supervisor on its machine reports.
+`is_active` in the first two. Its `node` is what the supervisor on its machine reports, such as its
+crashes. `node.stage` is the supervisor's own stage, and is unrelated to the core's stages below.
 
 The core goes through four stages:
 
@@ -65,7 +66,7 @@ class LaunchCore:
         """What `up` is waiting for. See the table at the top of this file."""
         self.awaited_sites: dict[str, float] = {}
         """The started sites whose first step is still awaited. Each has the time from which
-        `UNREACHABLE_S` counts: the last poll at which its stage wasn't "unreachable"."""
+        `UNREACHABLE_S` counts: the last poll at which its `node.stage` wasn't "unreachable"."""
         self.outcome: Outcome | None = None
         """Set in the stage "over". An unfinished run without sites counts as suspended."""
         self._following = Following(known, self.notices)
@@ -93,9 +94,9 @@ class LaunchCore:
         """The places to poll now. `pauses_s` has each place's minimum time between two polls."""
         known = self.known
         if self.stage == "syncer":
-            place = known.parts[SYNCER].table.on
+            place = self._place_of(SYNCER)
             pauses_s = {place: pauses_s[place]}
-        if self._following.is_idle:  # the run is about to end, which needs fresh states
+        if self._following.is_idle:  # no site is left to wait for, and ending needs fresh states
             return list(pauses_s)
         is_healthy = not known.status.get("missing") and not known.is_health_unknown
         is_uneventful = self.stage == "following" and is_healthy and not known.has_ended
@@ -109,7 +110,7 @@ class LaunchCore:
     def handle(self, observation: Observation) -> list[Action]:
         """Update the state from one poll, and return the actions to carry out, in order."""
         known = self.known
-        before = dict(known.states)
+        states_before = dict(known.states)
         actions = [*self._handle_states(observation)]
         # Until a starting syncer answers, the status may be left over from before its restart.
         is_syncer_starting = self.stage == "syncer" and bool(observation.why_silent)
@@ -117,18 +118,20 @@ class LaunchCore:
             actions += self._handle_status(observation.status)
             if observation.silent_s > STALE_S and not known.has_ended:
                 self._set_health_to_unknown()
-        fresh_parts = [
-            name for name, part in known.parts.items() if part.table.on in observation.states
-        ]
+        fresh_parts = [name for name in known.parts if self._place_of(name) in observation.states]
         if self.stage == "syncer":
             return [*actions, *self._await_syncer(observation, SYNCER in fresh_parts)]
-        if known.was_stopped:
+        if known.was_stopped:  # by the syncer, at the run's start
             why = known.explain_once(known.status.get("stopped_problem", ""), "the run")
-            return [Fail("", f"the run is stopped: {why or known.status['stopped_why']}")]
+            message = f"the run is stopped: {why or known.status['stopped_why']}"
+            return [Fail(name="", why=message)]  # no name: the error is about the whole run
         if self.stage == "sites":
             return [*actions, *self._await_sites(observation.now_s, fresh_parts)]
-        actions += self._following.report(before, fresh_parts)
+        actions += self._following.report(states_before, fresh_parts)
         return [*actions, *self._end_if_done(observation)]
+
+    def _place_of(self, name: str) -> str:
+        return self.known.parts[name].table.on
 
     # ------------------------------------------------------------ recording a poll
 
@@ -143,7 +146,7 @@ class LaunchCore:
             if has_become_silent:
                 yield Show(place, f"doesn't answer, so its sites may be gone: {error}")
         for name, part in known.parts.items():
-            place = part.table.on
+            place = self._place_of(name)
             if place not in observation.states:
                 continue
             known.note_place_answered(place)
@@ -151,6 +154,8 @@ class LaunchCore:
             if state.phase == "waiting" and known.state_of(name).phase != "waiting":
                 yield Show(name, f"is waiting {state.why}")
             known.note_states({name: state})
+            # A stamp identifies a configuration. The state's is the one that the part was started
+            # with, or empty if that is unknown.
             has_old_configuration = state.stamp not in ("", part.stamp)
             if not has_old_configuration:
                 yield from self.notices.of_warnings(name, state.node.warnings)
@@ -162,7 +167,8 @@ class LaunchCore:
         after its training loop. In both cases the health is corrected.
         """
         known = self.known
-        status = with_restarts_noted(status, known.reachable_states, known.repeat)
+        how_to_rerun_up = known.repeat
+        status = with_restarts_noted(status, known.reachable_states, how_to_rerun_up)
         missing = set(status.get("missing", ()))
         are_missing_starting = bool(missing) and missing.issubset(self.awaited_sites)
         have_loops_ended = {*known.sites} <= {*status.get("finished", ())}
@@ -178,8 +184,8 @@ class LaunchCore:
     def _set_health_to_unknown(self) -> None:
         """Mark the last status as out of date, because the syncer no longer answers."""
         known = self.known
-        place = known.parts[SYNCER].table.on
-        status = with_unknown_health(known.status, known.reachable_states, place, known.repeat)
+        place, how_to_rerun_up = self._place_of(SYNCER), known.repeat
+        status = with_unknown_health(known.status, known.reachable_states, place, how_to_rerun_up)
         known.note_status(status)
 
     # ------------------------------------------------------------ the stages
@@ -188,12 +194,13 @@ class LaunchCore:
         """The stage "syncer": move on once the syncer answers, or fail if it can't start."""
         known = self.known
         state = known.state_of(SYNCER)
-        # The deadline is long while the syncer sets up, and is shortened once it should answer.
+        # The deadline is long (`START_S`) while the syncer sets up, and is shortened once it should
+        # answer. A syncer that this command hasn't started counts as set up.
         is_set_up = state.node.stage == "running" or SYNCER not in known.started
         limit_s = ANSWER_S if is_set_up and state.phase == "running" else START_S
         self._syncer_deadline_s = min(self._syncer_deadline_s, observation.now_s + limit_s)
         has_answered = not observation.why_silent
-        if has_answered or state.phase == "over":
+        if has_answered or state.phase == "over":  # "over": the run has ended, so none will come
             # If the driver then starts sites, `await_sites` goes back to the stage "sites".
             self.stage = "following"
         elif not state.is_active or (known.is_new and state.node.num_crashes):
@@ -230,7 +237,7 @@ class LaunchCore:
                 del self.awaited_sites[name]
             elif name in fresh_parts:
                 yield from self._check_starting_site(name, now_s)
-        has_ended_for_good = known.has_ended and not known.continues
+        has_ended_for_good = known.has_ended and not known.continues  # `--continue` reopens a run
         if not self.awaited_sites or known.is_suspended or has_ended_for_good:
             self.stage = "following"
             self.awaited_sites = {}

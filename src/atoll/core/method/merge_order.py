@@ -5,7 +5,9 @@
 
     a weight   its part in the weighted average (`weights.py`, with the caps from `guests.py`)
     a scale    a factor that leaves room for the work of learners that missed the round
-    a credit   how much it counts towards the run's length
+    a credit   how much it counts towards the run's *length*, the total amount to train
+
+A *guest* is an untrusted learner, whose claims about its steps and tokens may be false.
 
 The order is written to the run's log together with the new version. So it also has the fragment's
 new totals, from which a restarted syncer restores the run's progress.
@@ -28,6 +30,9 @@ from atoll.core.method.weights import weight_of, with_room_left
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 
+NO_PROGRESS = Credit(seat=0, work=0.0)
+"""The credit of a term that isn't counted. It adds no work, so its seat is only a placeholder."""
+
 
 def merge_order(
     state: MethodState,
@@ -39,13 +44,16 @@ def merge_order(
     reason: Reason,
 ) -> Merge:
     """The order to merge these pseudo-gradients, by learner, into the fragment's next version."""
-    capped = guests.with_capped_claims(state, fragment, pseudo_gradients)
-    terms = guests.merge_terms(state, settings, fragment, pseudo_gradients, capped)
+    plausible_claims = guests.with_capped_claims(state, fragment, pseudo_gradients)
+    terms = guests.merge_terms(state, settings, fragment, pseudo_gradients, plausible_claims)
+    # If each dataset has a fixed share of the model, the workload sets the weights. It also returns
+    # `leads`: how far each site's data is ahead of its share.
     weighed = workload.weigh(fragment, terms)
-    if weighed is None:  # the usual case: the sites' datasets have no fixed shares
+    if weighed is None:  # the usual case: there are no fixed shares
         weight_to_come = _weight_to_come(state, settings, fragment, pseudo_gradients)
         weighed = Weighed(with_room_left(terms, weight_to_come), leads=())
 
+    # The totals only grow by `capped_sum`, so that a false claim can't overflow them.
     merged_tokens = fragment.merged_tokens
     merged_length = fragment.merged_length
     credited = []
@@ -55,12 +63,13 @@ def merge_order(
         # for that, the learner's next pseudo-gradient isn't counted. Otherwise one broken or lying
         # learner out of eight would use up an eighth of the run's length.
         if member.outliers_in_a_row:  # its previous pseudo-gradient disagreed with the others' work
-            credited.append(replace(term, credit=Credit(seat=0, work=0.0)))
+            credited.append(replace(term, credit=NO_PROGRESS))
             continue
-        num_tokens = _tokens_to_count(state, member, capped[member.name])
+        num_tokens = _tokens_to_count(state, member, plausible_claims[member.name])
         if term.counts:  # `counts` is 0 if the term's dataset is far ahead of its share
             merged_tokens = capped_sum(merged_tokens, num_tokens)
-        credit = None  # the work of guests (untrusted learners) doesn't shorten the run
+        credit = None  # the work of guests doesn't shorten the run
+        # Check both, because a learner's invite may have changed since it joined.
         if state.joined_as_trusted(member.name) and member.name not in state.guests:
             credit = workload.credit(term, num_tokens)
             merged_length = capped_sum(merged_length, round(credit.work))
@@ -75,7 +84,7 @@ def merge_order(
         reason=reason,
         spent=merged_length,
         leads=weighed.leads,
-        coding=state.interval.down_coding,
+        coding=state.interval.down_coding,  # how the new version is encoded for download
     )
 
 
@@ -89,7 +98,8 @@ def _tokens_to_count(state: MethodState, member: Member, pseudo_gradient: Pseudo
         num_tokens = max(num_tokens, member.tokens - pseudo_gradient.first_token)
     # Until a learner has had work merged that agrees with the others' work, its tokens per step are
     # capped at the usual number. Otherwise it could end the run early.
-    if state.usual_step.tokens and not member.step_tokens:
+    has_merged_work = bool(member.step_tokens)  # the tokens per step of that work, or 0
+    if state.usual_step.tokens and not has_merged_work:
         num_tokens = min(num_tokens, round(state.usual_step.tokens * pseudo_gradient.steps))
     return num_tokens
 
@@ -116,7 +126,8 @@ def _weight_to_come(
         is_training = member.step > 0 and not member.has_stopped
         has_missed_merge = member.name not in pseudo_gradients
         if is_training and has_missed_merge and fragment.has_recent_work_of(member.name):
-            # While the K-th fastest learner takes 24 steps, one that is half as fast takes 12.
+            # Rounds go at the pace of the slowest learner that the quorum needs. While that learner
+            # takes 24 steps, one that is half as fast takes 12.
             speed = quorum_step_s / max(quorum_step_s, member.step_s) if quorum_step_s > 0 else 1.0
             tokens_per_step = member.step_tokens or min(member.tokens / member.step, usual_tokens)
             weight += weight_of(speed * sync_interval, tokens_per_step)

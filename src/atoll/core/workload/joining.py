@@ -1,14 +1,23 @@
 """Decides whether a joining site's job fits the run, and what that job changes in the run.
 
 A *job* is the user's training as one machine would run it, and a site sends it in its `Plan`. A
-*life* lasts from when a site joins until it leaves. A join takes these steps:
+*life* lasts from when a site joins until it leaves. The run expects `settings.M` sites, and its
+*length* is how much it has to train. A join takes these steps:
 
 1. `why_no_length` refuses the site if neither it nor the run says how long to train.
 2. `admit` identifies the site's dataset, and refuses a job that would spoil the run. One example
    is a length in epochs over different data that the user hasn't declared. Otherwise `admit`
    returns its decisions as fields for the log, so a restarted syncer doesn't decide again.
 3. `join_records.py` applies that record, after `state_before` has noted the state before it.
-4. `finish_join` tells the user what has changed, and updates the slices and the learning rates.
+4. `finish_join` tells the user what has changed, and then adapts the run to the new site.
+
+The record is only applied once it is on disk. So a site can be known in several ways:
+
+    state.listed             `atoll up` has started it, but it may not have asked to join yet
+    view.joining_processes   it has been admitted, and its record isn't on disk yet
+    view.joining()           the same for trusted sites only, with their records' fields
+    view.trusted()           it is a trusted member now, though it may be away (disconnected)
+    state.sites              it has joined as a trusted site at some time, and may have left since
 
 If a job is refused at the run's start, all sites are stopped. A restart costs little then, and
 nobody knows which site has the right config.
@@ -19,6 +28,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from typing import Final
 
 from atoll.core import problems
 from atoll.core.messages import LearnerReport
@@ -42,6 +52,8 @@ from atoll.core.workload.leases import lease_size
 from atoll.core.workload.state import WorkloadState
 
 NO_LENGTH = Reason.of("no_length", problems.NoLength())
+ASK_AGAIN: Final = None
+"""What `admit` returns if it can't decide yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,19 +73,20 @@ class Before:
 
 
 def why_no_length(state: WorkloadState, run: RunSettings, report: LearnerReport) -> Reason | None:
-    """Why a site can't join, if neither it nor the run says how long to train."""
+    """A refusal if neither the site nor the run says how long to train; otherwise None."""
     if state.length.total(run) or state.length.is_from_plain_loops:
         return None
     if report.learner in state.view.guests:
         return Reason(NO_LENGTH_YET, "this run has no length until a trusted site has joined")
     assignment = (report.plan or NO_PLAN).assignment
-    return None if assignment.steps or assignment.ends_itself else NO_LENGTH
+    brings_length = assignment.steps or assignment.ends_itself  # a step count, or a loop that ends
+    return None if brings_length else NO_LENGTH
 
 
 def admit(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, report: LearnerReport
 ) -> Fields | Rejection | None:
-    """Fields for the record of a site's new life, or a rejection. None means: ask again later."""
+    """Fields for the record of a site's new life, or a rejection, or `ASK_AGAIN`."""
     view, name, plan = state.view, report.learner, report.plan
     if plan is not None and name not in view.guests:
         plan = with_dataset(state, name, plan, run.data_rule)
@@ -82,32 +95,42 @@ def admit(
         fields |= plan.to_record()
     if name in view.guests:  # an untrusted site has no say in the length or the data
         return fields
-    # Ignore sites that are away: they may be about to restart with new data too.
-    away = {*view.roster.names(AWAY)} - view.joining().keys()
-    others = {who: theirs for who, theirs in _other_plans(state, name).items() if who not in away}
+    others = _plans_to_agree_with(state, name)
     reason = roles.why_undeclared(state.length, name, plan or NO_PLAN, others, run)
     reason = reason or loop_conflicts.why_incompatible(name, plan or NO_PLAN, others, run)
     if reason is None:
         return fields | _decisions_for(state, settings, run, name, plan)
-    if any(other in view.joining_processes for other in others):  # their joins aren't on disk yet
-        return None  # by its next request, the others are members and can be stopped too
+    if any(other in view.joining_processes for other in others):
+        return ASK_AGAIN  # by its next request, the others are members and can be stopped too
     return Rejection(name, reason, stops_all=_is_founding(state, settings, run, name))
 
 
 def with_dataset(state: WorkloadState, name: str, plan: Plan, data_rule: str) -> Plan:
-    """A trusted site's plan with its `dataset` filled in."""
+    """A trusted site's plan with its `dataset` filled in: one that the run knows, or a new one.
+
+    `data_rule` is what the user says about the sites' data: "same", "own", or "auto" for nothing.
+    """
     view = state.view
-    # These sites have been admitted, but the records of their joins aren't applied yet.
     joining = {other: Plan.from_record(fields) for other, fields in view.joining().items()}
     plans = {other: site.plan for other, site in state.sites.items()} | joining
     finished = [other for other, site in state.sites.items() if site.has_loop_ended]
-    here = [member.name for member in view.trusted()]
-    expected = {*here, *joining, *state.listed, *finished} - {name}
+    members = [member.name for member in view.trusted()]
+    # With the rule "own", these sites' datasets are taken: only a fingerprint can match them.
+    expected_sites = {*members, *joining, *state.listed, *finished} - {name}
     # The joining site's own earlier plan comes first, so that it keeps its dataset if it can.
-    known = {who: theirs for who in (name, *plans) if (theirs := plans.get(who))}
-    rule = state.length.rule_with(data_rule)
-    new_id = f"{name} {view.incarnation}"
-    return replace(plan, dataset=identify(plan.job.data, known, rule, expected, new_id))
+    known_plans = {who: theirs for who in (name, *plans) if (theirs := plans.get(who))}
+    rule_in_force = state.length.rule_with(data_rule)  # "auto" keeps the run's earlier rule
+    id_if_new = f"{name} {view.incarnation}"  # `incarnation` is the number of the run's newest life
+    dataset = identify(plan.job.data, known_plans, rule_in_force, expected_sites, id_if_new)
+    return replace(plan, dataset=dataset)
+
+
+def _plans_to_agree_with(state: WorkloadState, name: str) -> dict[str, Plan]:
+    """`_other_plans` without the sites that are away, which may restart with new data too."""
+    away = state.view.roster.names(AWAY)
+    joining = state.view.joining()  # if one of these is listed as away, it has just come back
+    plans = _other_plans(state, name)
+    return {other: plan for other, plan in plans.items() if other not in away or other in joining}
 
 
 def _other_plans(state: WorkloadState, name: str) -> dict[str, Plan]:
@@ -133,7 +156,8 @@ def _is_founding(
         return True  # a founder has restarted before anything was trained
     if len(founders) >= settings.M or view.phase == ENDED:
         return False
-    # For `max_away_s`, the run keeps half of its length for late founders (`late_data.py`).
+    # The run waits for late founders until `max_away_s` after its founding, and keeps half of its
+    # length for them (`late_data.py`).
     is_waiting = view.phase == INITIAL or view.now_s < length.founded_s + run.max_away_s
     return is_waiting and state.is_in_first_half
 
@@ -148,10 +172,11 @@ def _decisions_for(
         others=_other_plans(state, name),
         before=state.sites[name].plan if name in state.sites else None,
     )
+    # The role says whether this job sets the run's length, edits it, adds to it or leaves it alone.
     role = roles.role_of(state.length, name, plan, situation, run)
     fields = {"role": role, "data": run.data_rule}
     if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
-        # The sites divide a stream. If this site is an extra one, it starts after what was read.
+        # Each of n sites takes every n-th row of a stream. An extra one starts after what was read.
         reported = [member.report.received.stream_position for member in state.view.trusted()]
         logged = state.seats.stream_positions.values()
         fields["furthest_row"] = str(max([0, *reported, *logged]))
@@ -167,17 +192,21 @@ def _lease_fields(
     plan: Plan,
     others: Iterable[Plan],
 ) -> Fields:
-    """The record's fields that offer this site's dataset for leasing (`leases.py`)."""
+    """The record's fields that offer this site's dataset for leasing: the syncer then hands out
+    ranges of its samples to the sites (`leases.py`).
+    """
     if run.data_rule == "own" and not plan.dataset.is_verified:
         return {}  # no other site can be shown to have this data
-    job, assignment, book = plan.job, plan.assignment, state.leases
+    job, assignment, leases = plan.job, plan.assignment, state.leases
     step_size = math.ceil(job.data.samples_in_batch(job.replicas) * assignment.accumulation)
     fields = {"lease_items": str(lease_size(job.data.num_rows, step_size, settings.M))}
-    old_dataset_id = book.dataset_id  # of the dataset that the run has been leasing out, if any
-    is_old_data_unused = bool(old_dataset_id) and not any(map(book.is_for, [plan, *others]))
+    old_dataset_id = leases.dataset_id  # of the dataset that the run has been leasing out, if any
+    can_any_site_read_it = any(leases.is_for(each) for each in [plan, *others])
+    is_old_data_unused = bool(old_dataset_id) and not can_any_site_read_it
     if is_old_data_unused and not state.length.has_several_datasets and run.data_rule != "own":
         fields["replaces_data"] = "yes"  # the user has changed or fixed the dataset
-    if run.share_skipped:  # the earlier run has read the first samples
+    if run.share_skipped:  # an earlier run has trained this fraction, so skip its samples
+        # `division` of this site's steps make one step of the job.
         all_steps = (run.budget_steps * assignment.division) or assignment.steps
         fields["skipped_rows"] = str(int(run.share_skipped * all_steps) * step_size)
     return fields
@@ -203,32 +232,44 @@ def finish_join(
     before: Before,
     out: Recorder,
 ) -> dict[str, str]:
-    """Tell the user what a new member has changed, and prepare its orders for its first step.
+    """Tell the user what a new member has changed, and adapt the run before its first step.
 
     Returns warnings about the sites' configs, by site.
     """
-    life, length = state.life_of(member), state.length.total(run)
-    if life.in_place_of and before.is_new_site:
-        out.note("heir", f"{member.name} replaces {life.in_place_of}")
+    # Report first: the run may grow below, which has a message of its own.
+    _report_changes(state, run, member, before, out)
+
+    # One of the first M sites may bring non-IID data late. The run then grows to make room for it.
+    life = state.life_of(member)
+    is_additional_site = before.is_new_site and not life.in_place_of
+    is_among_first_sites = is_additional_site and arrivals.num_joined(state) <= settings.M
+    if is_among_first_sites and shares.is_non_iid(state, run):
+        merges.make_up_for_shares(state, settings, run, state.non_iid_why, out)
+
+    # Scripts that count their own steps each get a *seat*: a part of the work (`loop_seats.py`).
+    if before.is_new_process and state.view.phase not in (ENDED, SUSPENDED):
+        loop_seats.seat_new_loop(state, settings, run, member, out)
+    loop_seats.update(state, settings, run, out)
+    learning_rate.update(state, settings, run, out)
+
+    if life.plan is None:  # the site has stated no job
+        return {}
+    out.notify(state.view.roster.members)  # send every site its instructions again
+    return _config_warnings(state, member, before.plan)
+
+
+def _report_changes(
+    state: WorkloadState, run: RunSettings, member: MemberView, before: Before, out: Recorder
+) -> None:
+    """Tell the user if a new member replaces a site, or changes the length or the weighting."""
+    replaced_site, length = state.life_of(member).in_place_of, state.length.total(run)
+    if replaced_site and before.is_new_site:
+        out.note("heir", f"{member.name} replaces {replaced_site}")
     if length != before.length:
         steps = state.length.in_config_steps(length, run)
         out.note("length", f"with {member.name}'s config and data, the run has {steps:,} steps")
     if shares.sites_with_shares(state, run) and not before.had_shares:
         out.note("non-iid", share_status.describe_weighting(state, run))
-    # One of the first M sites may bring non-IID data late. The run then grows to make room for it.
-    is_expected = (
-        before.is_new_site and not life.in_place_of and arrivals.num_joined(state) <= settings.M
-    )
-    if is_expected and shares.is_non_iid(state, run):
-        merges.make_up_for_shares(state, settings, run, state.non_iid_why, out)
-    if before.is_new_process and state.view.phase not in (ENDED, SUSPENDED):
-        loop_seats.seat_new_loop(state, settings, run, member, out)
-    loop_seats.update(state, settings, run, out)
-    learning_rate.update(state, settings, run, out)
-    if life.plan is None:
-        return {}
-    out.notify(state.view.roster.members)
-    return _config_warnings(state, member, before.plan)
 
 
 def _config_warnings(

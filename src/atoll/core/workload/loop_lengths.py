@@ -4,7 +4,7 @@ A *plain loop* is a script that decides itself how many steps it takes. Its plan
 Atoll's guess, and the script may stop early. So the length comes from the best source there is:
 
     1. the config, while no loop has contradicted it     `is_length_as_planned`, `planned_work`
-    2. otherwise the loops that have ended               `ends_of`, `work_judging_by_ends`
+    2. otherwise the loops that have ended               `final_loop_ends`, `work_judging_by_ends`
     3. until one has, the running loops plus one round   `work_one_round_ahead`
 
 Only *whole* loops are a guide while they run: those that the run lets take all of their steps.
@@ -12,7 +12,7 @@ Other loops only train what a lost site has left undone (`loop_seats.py`).
 
 Each loop has a *seat*, its number in the run. Its length is an amount of *work*, which is usually
 counted in samples (`length.py`). But *sliced* loops, which each train on a slice of the same
-batches, all end at one *position* in their shared order of samples (`last_position`).
+batches, all end at one *position* in their shared order of samples (`sliced_end_position`).
 
 `loops.py` chooses among the three sources, and works out what each seat still has to train.
 """
@@ -41,7 +41,7 @@ def planned_work(state: WorkloadState, seat: Seat) -> int:
     return seat.plan.job.total_steps * state.length.step_work_of(seat.plan)
 
 
-def ends_of(state: WorkloadState) -> list[LoopEnd]:
+def final_loop_ends(state: WorkloadState) -> list[LoopEnd]:
     """The loop ends that show how long the run is.
 
     An end is *early* if the loop didn't take the steps in its config. An error may have caused
@@ -56,7 +56,7 @@ def is_length_as_planned(state: WorkloadState) -> bool:
     """Whether the loops have a planned length, and no loop has ended early or run past it."""
     if not state.length.work_in_configs:  # no config gives a length
         return False
-    ends = ends_of(state)
+    ends = final_loop_ends(state)
     ended_seats = (seat for seat in state.seats.taken.values() if seat.end in ends)
     if not all(_has_planned_length(state, seat) for seat in ended_seats):
         return False
@@ -97,7 +97,7 @@ def work_judging_by_ends(state: WorkloadState, seat: Seat) -> float:
     if seat.end is not None and seat.end.is_final:
         return seat.end.work
     # This seat's loop is still running, so estimate its length from the loops that have ended.
-    ends = ends_of(state)
+    ends = final_loop_ends(state)
     estimates = [
         other.end.work * _length_ratio(state, seat, other)
         for other in state.seats.taken.values()
@@ -132,9 +132,9 @@ def work_one_round_ahead(state: WorkloadState, settings: ProtocolSettings, numbe
     return max(amounts, default=math.inf)
 
 
-def last_position(state: WorkloadState) -> float:
+def sliced_end_position(state: WorkloadState) -> float:
     """Where sliced loops end, in samples of the order that they share; infinite while unknown."""
-    ends, planned = ends_of(state), state.length.work_in_configs
+    ends, planned = final_loop_ends(state), state.length.work_in_configs
     if early_positions := [end.position for end in ends if end.is_early]:
         return min(early_positions)  # the script would have stopped there on a single machine
     if ends:

@@ -31,10 +31,10 @@ from atoll.core.workload.loop_lengths import whole_loops
 from atoll.core.workload.loop_seats import free_seats
 from atoll.core.workload.loops import (
     kind_of,
-    open_seats,
     owes_work,
     seat_work_left,
     seat_work_total,
+    seats_owing_work,
 )
 from atoll.core.workload.state import WorkloadState
 
@@ -72,7 +72,7 @@ def sites_to_leave_stopped(
         return []
     finished = [name for name in names if name in state.sites and state.sites[name].has_loop_ended]
     done = sorted({*finished} & {*resting_sites(state, settings, run)})
-    num_seats_with_work = len(open_seats(state, settings, run))
+    num_seats_with_work = len(seats_owing_work(state, settings, run))
     num_other_sites = len(names) - len(done)
     return done if num_other_sites >= max(1, num_seats_with_work) else []
 

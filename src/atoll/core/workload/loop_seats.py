@@ -16,7 +16,11 @@ The rules are:
 
 The loops' `kind` says how they divide the work: "sliced" (slices of the same batches), "marked"
 (the command divides it into M parts, for the M expected sites), "own" (each has its own data) or
-"duplicate" (not at all).
+"duplicate" (not at all). Sliced loops read the samples in one shared order, and a *position* is a
+number of samples into that order.
+
+A site is *on time* if it first joins while the run is still starting (`_is_run_starting`). Until
+then, slices are reserved for the expected sites.
 
 For example, b and c both crash while a trains on, and only b is restarted. Its loop is late. It
 trains what seat 1 still owes, moves to c's seat 2 if it has that data, and then stops.
@@ -28,19 +32,20 @@ loops what follows from their seats.
 
 from __future__ import annotations
 
-from atoll.core.events import NEVER
+import math
+
 from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.workload import arrivals, reslicing, slices
 from atoll.core.workload.loop_lengths import (
-    ends_of,
+    final_loop_ends,
     is_length_as_planned,
-    last_position,
+    sliced_end_position,
     whole_loops,
 )
-from atoll.core.workload.loops import kind_of, open_seats, owes_work, seat_work_left
+from atoll.core.workload.loops import kind_of, owes_work, seat_work_left, seats_owing_work
 from atoll.core.workload.state import WorkloadState
 
 FIRST_STEPS = 12
@@ -59,14 +64,16 @@ def seat_new_loop(
         return
     number = state.sites[member.name].seat
     if not owes_work(state, settings, run, number):
-        number = next(iter(free_seats(state, settings, run, member)), number)
+        free = free_seats(state, settings, run, member)
+        number = free[0] if free else number
     runs_to_own_end = _can_be_whole(state, settings, run, member, number)
     # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
-    is_first_loop = state.loops.last_on_time_s == -NEVER
+    is_first_loop = state.loops.last_on_time_s == -math.inf  # its initial value
     extends_start = runs_to_own_end and (is_first_loop or _is_run_starting(state, run))
     # A sliced loop continues at a sample position. Any other loop adds to the seat's merged work.
     seat, is_sliced = state.seats.numbered(number), kind_of(state, run) == "sliced"
-    work_before_loop = seat.resume_position(settings.P) if is_sliced else seat.merged_work
+    num_fragments = settings.P
+    work_before_loop = seat.resume_position(num_fragments) if is_sliced else seat.merged_work
     _record_seat(
         state,
         member,
@@ -87,16 +94,18 @@ def _can_be_whole(
 ) -> bool:
     """Whether a loop that starts now in seat `number` is needed from its first step to its last."""
     seat = state.seats.numbered(number)
-    has_had_a_loop = bool(seat.merged_work) or seat.end is not None
+    has_had_a_loop = bool(seat.merged_work) or seat.end is not None  # or a loop has ended there
     if has_had_a_loop:
         return False
     match kind_of(state, run):
         case "sliced":  # not if other seats have already divided some batches without it
-            return not slices.has_gap(state, number, state.plan_of(member), last_position(state))
+            end = sliced_end_position(state)
+            return not slices.has_gap(state, number, state.plan_of(member), end)
         case "marked":  # the command has only made M parts
             return number < settings.M
         case "duplicate":  # don't make the run wait for a latecomer that only repeats another loop
-            return _is_run_starting(state, run) or not (whole_loops(state) or ends_of(state))
+            would_repeat = bool(whole_loops(state) or final_loop_ends(state))
+            return _is_run_starting(state, run) or not would_repeat
         case _:  # "own": the seat owes one whole loop over its own data
             return True
 
@@ -110,7 +119,7 @@ def update(
         return
     is_sliced = kind_of(state, run) == "sliced"
     for member in members:
-        if member.state == AWAY or _has_work_in_seat(state, settings, run, member):
+        if member.state == AWAY or _must_keep_seat(state, settings, run, member):
             continue
         if free := free_seats(state, settings, run, member):
             work_before_loop = state.seat_of(member).work_before_loop
@@ -121,15 +130,19 @@ def update(
         _record_seat(state, oldest, number, work_before_loop, out, runs_to_own_end=True)
     if is_sliced:
         reserved = _reserved_seats(state, settings, run)
-        reslicing.reslice_if_needed(state, settings, members, reserved, last_position(state), out)
+        end = sliced_end_position(state)
+        reslicing.reslice_if_needed(state, settings, members, reserved, end, out)
     for member in members:
         slices.note_current_slice(state, member, is_sliced=is_sliced)
 
 
-def _has_work_in_seat(
+def _must_keep_seat(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> bool:
-    """Whether a loop has to stay in its seat: it is whole, or the seat still owes work."""
+    """Whether a loop has to stay in its seat: it is whole, or the seat has any work left.
+
+    This is stricter than `owes_work`, which overlooks a few lost steps of a loop that has ended.
+    """
     number = state.sites[member.name].seat
     return state.seat_of(member).runs_to_own_end or bool(
         seat_work_left(state, settings, run, number)
@@ -168,12 +181,13 @@ def free_seats(
     if kind == "duplicate":  # every seat has the same work, so moving gains nothing
         return []
     found = []
-    for number in open_seats(state, settings, run):
+    for number in seats_owing_work(state, settings, run):
         seat = state.seats.numbered(number)
         has_data = kind != "own" or dataset.id == seat.plan.dataset.id
+        is_occupied = state.view.roster.present(seat.site) is not None
         # Its loop has ended early. If its command then succeeds, the seat owes nothing more.
         may_finish = seat.end is not None and not seat.end.is_final
-        if has_data and not (state.view.roster.present(seat.site) or may_finish):
+        if has_data and not (is_occupied or may_finish):
             found.append(number)
     return found
 
@@ -209,7 +223,7 @@ def _reserved_seats(
 
 def _is_run_starting(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the run is still starting, so that a site that first joins now is on time."""
-    # It is starting during the first loops' first steps, and for a while after each of them joins.
+    # It is starting during the first loops' first steps, and for `max_away_s` after each one joins.
     steps = [member.own_steps for member in whole_loops(state) if not _began_midway(state, member)]
     are_first_steps = bool(steps) and max(steps) < FIRST_STEPS
     last_on_time_s = state.loops.last_on_time_s
@@ -219,9 +233,10 @@ def _is_run_starting(state: WorkloadState, run: RunSettings) -> bool:
 def _seated_loops(state: WorkloadState, run: RunSettings) -> list[MemberView]:
     """The trusted sites that run a plain loop, and have a seat."""
     # If a trainer or the run file sets the length, none of this file's rules apply.
-    members = state.view.trusted() if state.length.loops_end_the_run(run) else []
+    if not state.length.loops_end_the_run(run):
+        return []
     return [
         member
-        for member in members
+        for member in state.view.trusted()
         if state.plan_of(member).assignment.ends_itself and state.seats.of(member.name)
     ]

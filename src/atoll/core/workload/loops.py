@@ -20,7 +20,7 @@ just after the crash, with 8 samples in a step:
     seat_work_total   800    all of its work
     seat_work_done    480    the work that is merged, or is expected to be
     seat_work_left    320    the rest
-    owes_work         True   whether the rest is worth a loop. `open_seats` lists all such seats
+    owes_work         True   whether the rest is worth a loop. `seats_owing_work` lists such seats
 
 Amounts of work are in the unit of the run's length, usually samples (`length.py`).
 
@@ -39,11 +39,11 @@ from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.workload import slices
 from atoll.core.workload.loop_lengths import (
-    ends_of,
+    final_loop_ends,
     furthest_position,
     is_length_as_planned,
-    last_position,
     planned_work,
+    sliced_end_position,
     whole_loops,
     work_judging_by_ends,
     work_one_round_ahead,
@@ -90,7 +90,7 @@ def seat_work_total(
     if kind == "own":
         return work_judging_by_ends(state, seat)
     # All seats run the same loop. One machine would have stopped at the first of their ends.
-    return min((end.work for end in ends_of(state)), default=0.0)
+    return min((end.work for end in final_loop_ends(state)), default=0.0)
 
 
 def _is_surplus_seat(kind: Kind | None, number: int, settings: ProtocolSettings) -> bool:
@@ -120,7 +120,7 @@ def seat_work_left(
         return 0.0
     due = seat_work_total(state, settings, run, number)
     # If every loop was restarted, the run outlasts its config, and only a loop's end shows by what.
-    is_end_unknown = not due or (state.loops.have_begun_again and not ends_of(state))
+    is_end_unknown = not due or (state.loops.have_begun_again and not final_loop_ends(state))
     if kind == "duplicate":
         return _left_of_duplicates(state, math.inf if is_end_unknown else due)
     if is_end_unknown:
@@ -130,7 +130,7 @@ def seat_work_left(
 
 def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
     """The samples in a seat's slices, from where it is until the loops' end."""
-    end = last_position(state)
+    end = sliced_end_position(state)
     if end == math.inf and (running := whole_loops(state)):
         round_samples = settings.H * state.length.largest_step_work
         end = furthest_position(state, running) + round_samples
@@ -142,12 +142,14 @@ def _left_of_duplicates(state: WorkloadState, due: float) -> float:
     steps are forgiven.
     """
     furthest = max(seat_work_done(state, number) for number in state.seats.taken)
-    if ends_of(state) and furthest >= ENOUGH * due:
+    if final_loop_ends(state) and furthest >= ENOUGH * due:
         return 0.0
     return max(0.0, due - furthest)
 
 
-def open_seats(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
+def seats_owing_work(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> list[int]:
     """The seats that still owe work."""
     # With these kinds, seats 0 to M - 1 may owe work although no site has ever had them.
     has_fixed_seats = kind_of(state, run) in ("sliced", "marked")

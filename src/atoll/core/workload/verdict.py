@@ -134,7 +134,7 @@ def judge(
             return Ending("suspended", f"{stop.why}. Fix the error that its log shows")
         case "nobody_left" if not loops.kind_of(state, run):  # trainers, and no plain loops
             return Ending("incomplete", f"{stop.why}, before the run's length was trained")
-        case "nobody_left" if not loops.open_seats(state, settings, run):  # no loop has work left
+        case "nobody_left" if not loops.seats_owing_work(state, settings, run):
             return Ending("incomplete", f"{stop.why}, but some of their work isn't in the model")
         case "nobody_left":
             why = f"{stop.why}, but some of their work is undone, or isn't in the model"

@@ -39,7 +39,10 @@ REASON_BYTES = 120
 
 
 class SocketLink(Link):
-    """A learner's control connection over a WebSocket."""
+    """A learner's control connection over a WebSocket. `pass_` is the learner's credential.
+
+    Setting `why` to a reason is what makes the link count as closed (`Link.is_closed`).
+    """
 
     def __init__(
         self,
@@ -51,9 +54,9 @@ class SocketLink(Link):
         super().__init__(pass_)
         self.socket = socket
         self._transport = transport
-        self._queue_bytes = queue_bytes
+        self._max_queued_bytes = queue_bytes
         self._queue: deque[str] = deque()
-        self._waiting_bytes = 0
+        self._queued_bytes = 0
         self._wake = asyncio.Event()
         self._close_code = REFUSED
 
@@ -61,12 +64,12 @@ class SocketLink(Link):
         """Queue a message. If the queue is full, drop the connection."""
         if self.is_closed:
             return
-        self._waiting_bytes += len(frame)
-        if self._waiting_bytes <= self._queue_bytes:
+        self._queued_bytes += len(frame)
+        if self._queued_bytes <= self._max_queued_bytes:
             self._queue.append(frame)
             self._wake.set()
             return
-        self.why = f"it left {self._waiting_bytes} bytes of messages unread"
+        self.why = f"it left {self._queued_bytes} bytes of messages unread"
         self._abort()  # a learner that doesn't read wouldn't see the reason
 
     def close(self, code: int, reason: str) -> None:
@@ -83,7 +86,7 @@ class SocketLink(Link):
             while self._queue:
                 frame = self._queue.popleft()
                 await self.socket.send_str(frame)
-                self._waiting_bytes -= len(frame)
+                self._queued_bytes -= len(frame)
             if self.is_closed:
                 text = self.why.encode()[:REASON_BYTES].decode(errors="ignore")  # whole characters
                 await self.socket.close(code=self._close_code, message=text.encode())
@@ -109,8 +112,8 @@ class ControlSocket:
     def __init__(self, reception: Reception) -> None:
         driver = reception.driver
         self._reception, self._driver = reception, driver
-        self._control = driver.context.control
-        self._service = driver.context.settings.service
+        self._control_thread = driver.context.control
+        self._service_settings = driver.context.settings.service
         self._silence_s = driver.context.settings.protocol.silence_s
 
     def routes(self, root: str) -> list[web.RouteDef]:
@@ -118,24 +121,25 @@ class ControlSocket:
 
     async def control(self, request: web.Request) -> web.StreamResponse:
         """Serve one control connection until it closes."""
-        self._driver.open_run()  # raises Refusal if no site has sent the layout yet
+        self._driver.open_run()  # raises Refusal if no site has sent the model's layout yet
         socket = web.WebSocketResponse(
             max_msg_size=LEARNER_FRAME_BYTES,
-            compress=ALLOWANCE not in request,  # a guest's limits count the bytes that it sends
-            autoping=False,
+            compress=not _is_guest(request),  # a guest's limits count the bytes that it sends
+            autoping=False,  # aiohttp would answer without limit, so `_read` answers instead
             heartbeat=3 * self._silence_s,
         )
         try:
             await socket.prepare(request)
         except ValueError as error:  # aiohttp expects ASCII
             raise Refusal(400, "malformed", "the handshake's key is not ASCII") from error
-        link = SocketLink(socket, request.transport, self._service.queue_bytes, request[PASS])
+        queue_bytes = self._service_settings.queue_bytes
+        link = SocketLink(socket, request.transport, queue_bytes, request[PASS])
         writer = start_task(link.write(), on_crash=link.write_failed)
         why = "the connection was lost"
         try:
             why = await self._read(link, request)
         finally:
-            self._control.ask(self._reception.gone, link, why)
+            self._control_thread.ask(self._reception.gone, link, why)  # report the disconnection
             # Send what is queued, but don't wait long for a learner that doesn't read.
             with suppress(TimeoutError, ConnectionError):
                 link.close(GOING_AWAY, why)
@@ -145,26 +149,27 @@ class ControlSocket:
     async def _read(self, link: SocketLink, request: web.Request) -> str:
         """Read messages until the connection ends. Returns the reason."""
         socket = link.socket
-        handler = handler_of(request)
-        is_guest = ALLOWANCE in request
-        # The sender's rate limit. A guest shares it with the other users of its invite.
-        account = request[ALLOWANCE].messages if is_guest else TimeAccount()
+        handler = handler_of(request)  # parses the bytes of this connection
+        is_guest = _is_guest(request)
+        # A budget of the syncer's time. A guest shares it with the other users of its invite.
+        rate_limit = request[ALLOWANCE].messages if is_guest else TimeAccount()
         if is_guest:
             handler.set_quota(GUEST_QUOTA_BYTES)
-        first_message_by_s: float | None = self._control.loop.time() + self._service.hello_s
+        timeout_s = self._service_settings.hello_s
+        first_message_by_s: float | None = self._control_thread.loop.time() + timeout_s
         while True:
             try:
                 async with asyncio.timeout_at(first_message_by_s):
                     frame = await socket.receive()
             except TimeoutError:
-                text = f"no message within {self._service.hello_s:g} s"
+                text = f"no message within {timeout_s:g} s"
                 return self._refuse(link, "hello", text)
             if is_guest and frame.type in (WSMsgType.TEXT, WSMsgType.PING, WSMsgType.PONG):
                 _refill_quota(handler, frame)
-            if frame.type in (WSMsgType.PING, WSMsgType.PONG):  # aiohttp would answer without limit
+            if frame.type in (WSMsgType.PING, WSMsgType.PONG):
                 if frame.type is WSMsgType.PING:
                     await socket.pong(frame.data)
-                await account.spend(CHEAP_S)
+                await rate_limit.spend(CHEAP_S)  # sleeps while the sender is over its budget
                 continue
             if frame.type is WSMsgType.BINARY:
                 return self._refuse(link, "malformed", "control messages have to be text")
@@ -174,7 +179,7 @@ class ControlSocket:
             if link.is_closed:
                 return link.why
             try:
-                await self._reception.hear(link, frame.data, account)
+                await self._reception.hear(link, frame.data, rate_limit)
             except WireError as error:
                 return self._refuse(link, error.code, error.sentence)
             first_message_by_s = None
@@ -184,6 +189,11 @@ class ControlSocket:
         self._driver.context.counts.refuse(code)
         link.close(REFUSED, f"{code}: {sentence}")
         return f"{code}: {sentence}"
+
+
+def _is_guest(request: web.Request) -> bool:
+    """Whether the sender is untrusted. Only such requests have an allowance: their rate limits."""
+    return ALLOWANCE in request
 
 
 def _refill_quota(handler: MeteredHandler, frame: WSMessage) -> None:

@@ -135,7 +135,7 @@ class SyncerMailbox:
         """Download a letter, and handle it. Each folder handles one large letter at a time."""
         body = await self._context.in_thread(postbox.folder, self._store.get, name, SMALL_BYTES)
         is_large = body == b""  # `get` returns that for a file above its size limit
-        large_file_lock = self._context.folders[postbox.folder].large
+        large_file_lock = self._context.folders[postbox.folder].large_file_lock
         async with large_file_lock if is_large else nullcontext():
             if is_large:
                 body = await self._context.in_thread(

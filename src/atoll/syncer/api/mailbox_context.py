@@ -4,6 +4,9 @@ The *mailbox* (`mailbox.py`) serves learners that exchange files with the syncer
 instead of connecting to it. Each invite has its own folder there. An untrusted learner could flood
 its folder, so each folder only gets a small share of the threads and the memory (`FolderShare`).
 
+A client writes files called *letters*, and the syncer writes *replies*. A letter may hold calls to
+the syncer's endpoints, each of which is a `Command` with an HTTP method and a path.
+
 Use everything here on the control thread.
 """
 
@@ -30,6 +33,7 @@ FOLDER_THREADS = 8
 SMALL_BYTES = 1 << 18
 """Each folder may have only one letter or reply larger than this in memory at a time."""
 LOG_AGAIN_S = 600.0
+"""The minimum time between two warnings with the same text."""
 
 log = logging.getLogger("atoll.syncer")
 T = TypeVar("T")
@@ -40,7 +44,7 @@ class FolderShare:
     """The share of threads and memory for one folder, which all holders of an invite use."""
 
     threads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FOLDER_THREADS))
-    large: asyncio.Lock = field(default_factory=asyncio.Lock)
+    large_file_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while a file of more than `SMALL_BYTES` is in memory."""
     reading: set[Postbox | None] = field(default_factory=set)
     """The postboxes (one for each client process) whose files are being read. None stands for files
@@ -53,8 +57,11 @@ class MailboxContext:
 
     def __init__(self, reception: Reception, commands: Sequence[Command], num_threads: int) -> None:
         self.reception = reception
+        """Passes the learners' control messages to the syncer's core."""
         self.checks = PassChecks(reception.driver.context)
+        """Checks what a sender's *pass*, the credential from its invite, allows."""
         self.store = reception.driver.context.log.blobs
+        """The run's bucket, which also has the letters and the replies."""
         self.folders = defaultdict[str, FolderShare](FolderShare)
         self._commands = [(_pattern_of(command.path), command) for command in commands]
         self._pool = thread_pool("mailbox", num_threads)

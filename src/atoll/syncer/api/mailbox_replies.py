@@ -85,7 +85,7 @@ class ReplyWriter:
                 num_bytes += len(answer.body)
         reply = Reply(self._ticket, self.frame, tuple(answers), self.refused)
         # All holders of an invite share a folder, and may have one large file in memory at a time.
-        large_file_lock = self._mailbox.folders[self._postbox.folder].large
+        large_file_lock = self._mailbox.folders[self._postbox.folder].large_file_lock
         async with large_file_lock if num_bytes > SMALL_BYTES else nullcontext():
             if not await self._create_next_file(reply):
                 return False

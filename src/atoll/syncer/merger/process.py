@@ -1,9 +1,13 @@
 """Runs a merger in a child process: `main` runs there, and `MergerProcess` is the syncer's handle.
 
-The child gets two sockets. One carries calls (`pipe.py`). Through the other, the syncer hands over
-the file descriptors of learners' connections before TLS has begun. So the run needs only one port,
-and no tensor data passes through the syncer. The child exits as soon as the syncer's end is closed,
-even if the syncer was killed.
+A *merger* receives, merges and serves a share of the model's *tiles* (chunks of tensors).
+
+The child gets two sockets. One carries calls in both directions (`pipe.py`): the syncer makes
+`MergerCalls`, and the merger makes `GateCalls` to ask the syncer whether it may serve a request.
+Through the other, the syncer hands over the file descriptors of learners' connections before TLS
+has begun. So the run needs only one port, and no tensor data passes through the syncer.
+
+The child exits as soon as the syncer's end is closed, even if the syncer was killed.
 """
 
 from __future__ import annotations
@@ -29,8 +33,8 @@ from atoll.syncer.merger.orders import GateCalls, MergerCalls, MergerSetup, Perm
 from atoll.syncer.merger.pipe import Pipe, read_first
 from atoll.threads import OnCrash, thread_pool
 
-HANDED = struct.Struct("<QI")
-"""The message that accompanies a handed-over connection: its number, and its lane."""
+HANDOVER_MESSAGE = struct.Struct("<QI")
+"""Sent with a handed-over connection: its number, and its *lane* (which tiles it carries)."""
 MAX_CALLS = 64
 """How many of the syncer's calls a merger works on at once."""
 KEEP_MEMORY = {
@@ -66,13 +70,13 @@ class MergerProcess:
         self._number = setup.number
         self._on_lost = on_lost
 
-        def start(method: str, arguments: tuple[Any, ...]) -> Any:
+        def call_gate(method: str, arguments: tuple[Any, ...]) -> Any:
             return getattr(gate, method)(*arguments)
 
         self._pipe = Pipe(
-            calls, ours=GateCalls, start=start, theirs=MergerCalls, on_lost=self._lost
+            calls, ours=GateCalls, start=call_gate, theirs=MergerCalls, on_lost=self._lost
         )
-        self._pipe.open(first=setup)
+        self._pipe.open(first=setup)  # `main` reads this with `read_first`
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """Start one of `MergerCalls` in the process."""
@@ -83,7 +87,8 @@ class MergerProcess:
         and the client has to reconnect.
         """
         with connection, suppress(OSError):
-            socket.send_fds(self._connections, [HANDED.pack(number, lane)], [connection.fileno()])
+            message = HANDOVER_MESSAGE.pack(number, lane)
+            socket.send_fds(self._connections, [message], [connection.fileno()])
 
     def close(self) -> None:
         """Kill the process. That is safe, because a merger has nothing to save."""
@@ -114,6 +119,7 @@ class _RemoteGate:
         return self._pipe.call("admit", request)
 
     def done(self, learner: str, upload: int, received: int, sent: int) -> None:
+        """Report a finished request, with the bytes `received` and `sent`. Expects no answer."""
         self._pipe.tell("done", learner, upload, received, sent)
 
 
@@ -141,24 +147,24 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
     from atoll.syncer.merger.server import TileServer
 
     body = read_first(calls)
-    if not body:
+    if not body:  # the syncer is already gone
         return
     setup = msgspec.msgpack.decode(body, type=MergerSetup)
     logging.basicConfig(format=f"%(asctime)s %(levelname)s merger {setup.number}: %(message)s")
     merger = Merger(setup, store_at(setup.store))
     threads = thread_pool("call", MAX_CALLS)
 
-    def start(method: str, arguments: tuple[Any, ...]) -> Future[Any]:
+    def call_merger(method: str, arguments: tuple[Any, ...]) -> Future[Any]:
         return threads.submit(getattr(merger, method), *arguments)
 
-    pipe = Pipe(calls, ours=MergerCalls, start=start, theirs=GateCalls, on_lost=_exit)
+    pipe = Pipe(calls, ours=MergerCalls, start=call_merger, theirs=GateCalls, on_lost=_exit)
     pipe.open()
     tls = server_context(*map(Path, setup.tls)) if setup.tls else None
     server = TileServer(merger, _RemoteGate(pipe), tls, _exit)
     while True:
-        handed, descriptors, *_ = socket.recv_fds(connections, HANDED.size, 1)
+        message, descriptors, *_ = socket.recv_fds(connections, HANDOVER_MESSAGE.size, 1)
         for descriptor in descriptors:  # none if this process has too many open files
-            server.serve(socket.socket(fileno=descriptor), *HANDED.unpack(handed))
+            server.serve(socket.socket(fileno=descriptor), *HANDOVER_MESSAGE.unpack(message))
 
 
 def _exit(error: Exception) -> None:
