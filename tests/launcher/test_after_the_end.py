@@ -137,7 +137,7 @@ def test_down_waits_for_a_site_that_saves_long_after_the_syncer_has_exited(
 
     clock, run = Clock(), FoundRun("reef", RunFolder(tmp_path))
     run.syncer_place = "here"
-    run.found["here"] = {name: state_now(name, "here") for name in ("syncer", "a")}
+    run.parts_by_place["here"] = {name: state_now(name, "here") for name in ("syncer", "a")}
     monkeypatch.setattr(run, "state_now", state_now)
     monkeypatch.setattr(graceful_end, "time", clock)
     graceful_end.end_launched_run(run, None, print)

@@ -59,7 +59,7 @@ def test_syncer_that_answers_once_and_then_refuses_is_no_proof_that_there_is_no_
     file = sites_in({"run": {"run": "reef"}, "site": [{"name": "box", "on": ON, "command": "a"}]})
     run = FoundRun("reef", RunFolder(tmp_path), syncer=Part("reef", file.sites[0]))
     run.syncer_place, invite = ON, operators_invite(port=1)
-    monkeypatch.setattr(run, "reaching", lambda invite: nullcontext(Watcher(invite)))
+    monkeypatch.setattr(run, "open_watcher", lambda invite: nullcontext(Watcher(invite)))
     monkeypatch.setattr(Watcher, "poll", lambda _: Poll({"phase": "training"}))
     monkeypatch.setattr(log_search, "has_lost_log", lambda *_, **__: False)
     monkeypatch.setattr(log_search, "history_of", refuse_invite)

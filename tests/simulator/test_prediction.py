@@ -63,7 +63,7 @@ def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
     predicted = predict(Setup(10**9, (near, far)))
     assert (predicted.uplink_of(near), predicted.uplink_of(far)) == ("int4", "int2")
     assert predicted.downlink == "int4"
-    assert predicted.H == 64 and predicted.fullness(far) == pytest.approx(1 / 1.2, rel=0.01)
+    assert predicted.H == 64 and predicted.link_utilization(far) == pytest.approx(1 / 1.2, rel=0.01)
 
 
 def test_short_first_rounds_cost_traffic() -> None:
@@ -136,7 +136,9 @@ def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
         for each in (72, 45)
     )
     assert (large.state_on_disk_bytes, small.state_on_disk_bytes) == pytest.approx((0, 9e9), abs=1)
-    others_bytes = large.upload_memory_bytes + 9 * costs.PROCESS_BYTES + costs.LIFTED_BYTES * 0.5e9
+    others_bytes = (
+        large.upload_memory_bytes + 9 * costs.PROCESS_BYTES + costs.LIFTED_BYTES_PER_PARAM * 0.5e9
+    )
     assert large.memory_bytes - others_bytes == pytest.approx(24e9)
     assert small.disk_bytes - large.disk_bytes == pytest.approx(9e9)
     assert small.disk_bytes_s - large.disk_bytes_s == pytest.approx(2 * 9e9 / 72)
@@ -187,7 +189,7 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
     assert (predicted.rule, predicted.num_mergers) == (measured["rule"], measured["mergers"])
     planned_s = {
         **{part: predicted.cpu_s[part] for part in ("decide", "receive", "merge", "serve")},
-        "start": costs.START_S * params,
+        "start": costs.STORE_INITIAL_S_PER_PARAM * params,
     }
     cost["start"] = measured["start"]["cost"]
     per_billion = {part: each / params * 1e9 for part, each in planned_s.items()}

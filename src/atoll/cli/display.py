@@ -90,16 +90,16 @@ class RunDisplay:
 
     def _print_progress_line(self, progress: Progress) -> None:
         """Print a line for each tenth of the run. The line for 0% waits for a time estimate."""
-        tenths = int(10 * progress.share)
+        tenths = int(10 * progress.share)  # `share` is the fraction of the run that is done
         left_s = progress.health.get("left_s")
         if self._printed_tenths is None and tenths == 10:
             return  # the run had already ended: the command will extend it, or print its summary
-        if progress.health.get("state") == "unknown":  # the syncer doesn't answer: say why, once
+        if _is_syncer_silent(progress):  # say why, once
             if progress.health["why"] != self._printed_why_unknown:
                 self._printed_why_unknown = progress.health["why"]
                 self.console.print(Text(f"unknown: {self._printed_why_unknown}"), soft_wrap=True)
             return
-        if progress.status.get("length") == "unknown":
+        if _is_length_unknown(progress):
             return  # without a length, a percentage would mean nothing
         if tenths == self._printed_tenths or (tenths == 0 and left_s is None):
             return
@@ -152,14 +152,22 @@ def view(progress: Progress) -> Group:
     top_row.add_row(
         Text(state, style=HEALTH_COLOURS.get(state, "bold")),
         ProgressBar(total=1.0, completed=progress.share, width=BAR_COLUMNS),
-        "" if progress.status.get("length") == "unknown" else f"{progress.share:4.0%}",
+        "" if _is_length_unknown(progress) else f"{progress.share:4.0%}",
         "  ".join(_time_and_loss(progress)),
     )
     why = _current_reason(progress)  # wrapped, not truncated: the advice is at the end
     last_lines = [f"{name} | {line}" for name, line in progress.last_lines.items()]
-    metrics = [] if state == "unknown" else metric_lines(progress.status)
+    metrics = [] if _is_syncer_silent(progress) else metric_lines(progress.status)
     lines = map(truncated, [*_site_lines(progress), *metrics, *last_lines])
     return Group(top_row, *([Text(why)] if why else []), *lines)
+
+
+def _is_syncer_silent(progress: Progress) -> bool:
+    return progress.health.get("state") == "unknown"
+
+
+def _is_length_unknown(progress: Progress) -> bool:
+    return progress.status.get("length") == "unknown"
 
 
 def _current_reason(progress: Progress) -> str:
@@ -174,8 +182,7 @@ def _site_lines(progress: Progress) -> list[str]:
     """A line for each site: what it is doing, its share of the training, its speed and loss."""
     if is_at_rest(progress.status):
         return []
-    is_known = progress.health.get("state") != "unknown"
-    learners = progress.status.get("learners", {}) if is_known else {}
+    learners = {} if _is_syncer_silent(progress) else progress.status.get("learners", {})
     account = account_in(progress.status)  # how much each site has contributed
     lines = []
     names = sorted({*progress.parts, *learners})[:MAX_SITES]
@@ -183,9 +190,9 @@ def _site_lines(progress: Progress) -> list[str]:
     for name in names:
         learner = learners.get(name, {})
         # Until a site has joined, only its machine knows what it is doing, such as "queued".
-        doing = progress.parts.get(name) or SITE_STATE_LABELS.get(
-            learner.get("state", ""), "running"
-        )
+        from_machine = progress.parts.get(name)
+        from_syncer = SITE_STATE_LABELS.get(learner.get("state", ""), "running")
+        doing = from_machine or from_syncer
         words = [f"  {name:<{name_width}}", f"{doing:<10}"]
         if account.share_of(name):
             words.append(f"{account.share_of(name):4.0%} of the training")
@@ -199,7 +206,7 @@ def _site_lines(progress: Progress) -> list[str]:
 
 def _time_and_loss(progress: Progress) -> list[str]:
     """Phrases for the time left and the losses, such as ["6 min left", "loss 2.31"]."""
-    if progress.health.get("state") == "unknown":
+    if _is_syncer_silent(progress):
         return []
     left_s = progress.health.get("left_s")
     words = [f"{short_duration(left_s)} left"] if left_s is not None else []

@@ -125,7 +125,7 @@ def take_down(run: FoundRun, options: ExportOptions, discards: bool, as_json: bo
 def _rented_places(teardown: Teardown) -> list[str]:
     """The run's places that keep costing money after their parts have stopped."""
     run = teardown.run
-    parts_by_place = run.found
+    parts_by_place = run.parts_by_place
     current_places = [place for place, parts in parts_by_place.items() if parts]
     former_places = teardown.dropped_places
     places = dict.fromkeys([*current_places, *former_places])

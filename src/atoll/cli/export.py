@@ -145,13 +145,15 @@ def _write(
     from atoll.launcher.model.parameters import NotPublishedError
     from atoll.launcher.model_search import found_model
 
-    if (run / NOTE).exists():
+    is_fetched_model = (run / NOTE).exists()  # `atoll down` puts this file beside the weights
+    if is_fetched_model:
         if snapshot is not None or fp32:
             raise SettingsError(f"{run} only has the fetched weights: export them as they are")
         with fetched_parameters(run) as parameters:
             return parameters, write_model(out, parameters, base, partial)
     if snapshot is not None or not _is_log_remote(RunFolder(run)):
         return export_run(run, snapshot, out, base, partial, fp32)
+    # Find the run's machines, and read the model from one of them.
     with (
         launched_run(str(run), sites=None, directory=None) as found,
         found_model(found, fp32, may_restart=False, say=warn) as model,

@@ -57,7 +57,7 @@ def launched_run(
     syncer_places = [engine_at(place, name, folder).syncer_on for place in places]
     places += [place for place in syncer_places if place != HERE]
     store = f"{checked_place(at)}/{name}" if at else ""
-    return found_run(name, folder, known=places, store=store)
+    return found_run(name, folder, named_places=places, store=store)
 
 
 def _existing_folder(run: str, directory: Path | None) -> Path | None:

@@ -168,9 +168,9 @@ def _describe_length(predicted: Prediction) -> str:
 
 def _traffic_rows(predicted: Prediction) -> list[Row]:
     """The bandwidth that the run uses, and what share that is of the busiest site's link."""
-    busiest = max(predicted.setup.sites, key=predicted.fullness)  # by its link's utilization
-    share = predicted.fullness(busiest)
-    first_share = predicted.at_first.fullness(busiest)
+    busiest = max(predicted.setup.sites, key=predicted.link_utilization)
+    share = predicted.link_utilization(busiest)
+    first_share = predicted.at_first.link_utilization(busiest)
     usage = f"uses {share:.0%} of {busiest.name}'s link, and {first_share:.0%} at first"
     return [
         Row(

@@ -147,7 +147,7 @@ def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> Non
         survey = PlaceSurvey(places, folder)
         survey.poll_once(place for _, place in survey.recorded)
         survey.record_gone_as_left_off(file)
-    with found_run(file.name, folder, known=[], store="") as found:
+    with found_run(file.name, folder, named_places=[], store="") as found:
         take_down(found, ExportOptions(), discards=False, as_json=as_json)
 
 

@@ -163,7 +163,7 @@ class Teardown:
                 return NO_SYNCER
             if not self.run.is_by_hand:
                 return end_launched_run(self.run, invite, self.say)
-            with self.run.reaching(invite) as watcher:
+            with self.run.open_watcher(invite) as watcher:
                 return end_and_wait(watcher, self.say)
         finally:
             self._stop_all()
@@ -223,7 +223,7 @@ class Teardown:
 
     def _reachable_parts(self) -> list[PartAt]:
         run = self.run
-        return [PartAt(name, place) for place in run.found for name in run.names_at(place)]
+        return [PartAt(name, place) for place in run.parts_by_place for name in run.names_at(place)]
 
     # ------------------------------------------------------------ fetch
 
@@ -307,7 +307,7 @@ class Teardown:
         """
         survey = PlaceSurvey(self.run.places, self.run.folder)
         survey.poll_once([part.on for part in survey.unremoved()])  # `on` is a part's place
-        survey.add_answers(self.run.found)  # from the run's current places
+        survey.add_answers(self.run.parts_by_place)  # from the run's current places
         self.dropped_places = list(dict.fromkeys(part.on for part in survey.left_off))
         for part in survey.unremoved():
             if part.on not in survey.unreachable:

@@ -52,7 +52,7 @@ class FoundRun:
     folder: RunFolder
     store: str = ""
     """The run's bucket or shared folder, if the user has named one."""
-    found: dict[str, dict[str, PartState]] = field(default_factory=dict)
+    parts_by_place: dict[str, dict[str, PartState]] = field(default_factory=dict)
     """For each place that has answered, the state of each part there, by name."""
     failed_places: dict[str, str] = field(default_factory=dict)
     """The error of each place that couldn't be accessed. Parts may be left running there."""
@@ -69,37 +69,39 @@ class FoundRun:
         self.syncer_place = ""
         """The syncer's place; empty if it is unknown."""
 
-    def find(self, known: Iterable[str]) -> None:
-        """Poll the `known` places, which the user has named, and those recorded by `atoll up`.
+    def find(self, named_places: Iterable[str]) -> None:
+        """Poll the places that the user has named, and those recorded by `atoll up`.
 
         Call it again to refresh. Raises SettingsError if there is no trace of the run.
         """
-        self.found = {}
+        self.parts_by_place = {}
         self.failed_places = {}
         self._recorded = recorded_places(self.folder)
         recorded_at = [part.place for part in self._recorded]
-        in_parallel(self._poll, dict.fromkeys([*known, *recorded_at]))  # each place only once
-        gone = self._forget_gone_places()
-        place_of_part = dict(self._recorded)
+        distinct_places = dict.fromkeys([*named_places, *recorded_at])
+        in_parallel(self._poll, distinct_places)
+        forgotten_places = self._forget_silent_dropped_places()
+        place_of_part = {part.name: part.place for part in self._recorded}
         self.syncer_place = place_of_part.get(SYNCER, "")
-        has_lost_syncer_place = bool(gone) and not self.syncer_place
-        if not has_lost_syncer_place:  # otherwise, any syncer that we find would be an old one
+        # If the syncer's place may have been forgotten, any syncer that we find is an old one.
+        if self.syncer_place or not forgotten_places:
             self._find_syncer()
         self._forget_foreign_parts()
-        has_found_part = any(self.found.values())
+        has_found_part = any(self.parts_by_place.values())
         if not (has_found_part or self.failed_places or self.folder.invite.exists()):
             raise self._not_found_error()
 
-    def _forget_gone_places(self) -> set[str]:
+    def _forget_silent_dropped_places(self) -> set[str]:
         """Forget and return the places that don't answer, and that the user has dropped.
 
-        They are no longer in the run, so their silence is no error.
+        The run's folder lists a part as *left off* once the user no longer names its place. Such
+        places are no longer in the run, so their silence is no error.
         """
-        dropped = {PartAt(part.name, part.on) for part in left_off_in(self.folder)}
+        left_off = {PartAt(part.name, part.on) for part in left_off_in(self.folder)}
         gone = {
             part.place
             for part in self._recorded
-            if part.place in self.failed_places and part in dropped
+            if part.place in self.failed_places and part in left_off
         }
         self._recorded = [part for part in self._recorded if part.place not in gone]
         self.failed_places = {
@@ -111,17 +113,17 @@ class FoundRun:
         """Forget the parts that have another run's ID, or that `atoll up` didn't start there."""
         # A run has several IDs if it has lost its log. Without its folder, we take the syncer's ID.
         run_ids = self.folder.run_ids or ([self.syncer.run_id] if self.syncer else [])
-        recorded_at = {place for _, place in self._recorded}
-        for place, states in self.found.items():
+        recorded_at = {part.place for part in self._recorded}
+        for place, states in self.parts_by_place.items():
             for name, state in list(states.items()):
-                is_unrecorded = place in recorded_at and (name, place) not in self._recorded
+                is_unrecorded = place in recorded_at and PartAt(name, place) not in self._recorded
                 if is_unrecorded or (run_ids and state.is_of_other_run(run_ids)):
                     del states[name]
                     self._foreign_parts.add(PartAt(name, place))
 
     def _not_found_error(self) -> SettingsError:
         others = [folder.root.name for folder in folders_here()]
-        where = " or on ".join([str(self.folder.root), *self.found])
+        where = " or on ".join([str(self.folder.root), *self.parts_by_place])
         fix = "pass its file, its --dir, or the place of its syncer with --site"
         if Path(f"{self.name}-output").is_dir():  # `atoll down` leaves this folder
             fix = f"it may be down already, see {self.name}-output. If not, {fix}"
@@ -131,8 +133,8 @@ class FoundRun:
 
     def _find_syncer(self) -> None:
         """Set `syncer` and `syncer_place` from the syncer's files, if a place has them."""
-        places = [place for place, parts in self.found.items() if SYNCER in parts]
-        if self.syncer_place:  # a site can't pose as the syncer
+        places = [place for place, parts in self.parts_by_place.items() if SYNCER in parts]
+        if self.syncer_place:  # only trust the recorded place, so that no site can pose as syncer
             places = [place for place in places if place == self.syncer_place]
         syncer_parts: dict[str, Part] = {}
         for place in places:
@@ -143,6 +145,7 @@ class FoundRun:
         if not syncer_parts:
             return
         # Places that share a home directory all see the part. Prefer the place that it names.
+        # `table` is the part's table in the run file.
         at_own_place = [place for place, part in syncer_parts.items() if part.table.on == place]
         place = at_own_place[0] if at_own_place else next(iter(syncer_parts))
         part = syncer_parts[place]
@@ -157,7 +160,7 @@ class FoundRun:
 
     def _poll(self, place: str) -> None:
         with self.recording_errors(place):
-            self.found[place] = self.places[place].states()
+            self.parts_by_place[place] = self.places[place].states()
 
     @contextmanager
     def recording_errors(self, place: str) -> Iterator[None]:
@@ -174,7 +177,7 @@ class FoundRun:
         active wins.
         """
         found: dict[str, FoundPart] = {}
-        for place, states in self.found.items():
+        for place, states in self.parts_by_place.items():
             for name, state in states.items():
                 if name not in found or state.is_active:
                     found[name] = FoundPart(place, state)
@@ -187,8 +190,8 @@ class FoundRun:
     def names_at(self, place: str) -> list[str]:
         """The names of the parts that were found at a place, or are recorded for it."""
         recorded = (part.name for part in self._recorded if part.place == place)
-        names = dict.fromkeys([*self.found.get(place, ()), *recorded])
-        return [name for name in names if (name, place) not in self._foreign_parts]
+        names = dict.fromkeys([*self.parts_by_place.get(place, ()), *recorded])
+        return [name for name in names if PartAt(name, place) not in self._foreign_parts]
 
     def state_now(self, name: str, place: str) -> PartState:
         """Poll a part's place for its current state. Raises EngineError."""
@@ -211,12 +214,17 @@ class FoundRun:
             # Any site could have changed the invite in the store, so don't trust its `store`.
             return replace(find_invite(self.store), store=self.store) if self.store else None
         invite = operators_invite(self.syncer)
-        # Without the run's folder, all that we know comes from the syncer's machine.
-        claimed = dict.fromkeys([self.syncer.table.on, *self.syncer.places])
-        unnamed = [
-            place for place in claimed if place not in (HERE, *self.found, *self.failed_places)
-        ]
-        options = [f"--site {quote(place)}" for place in unnamed]
+        self._refuse_unconfirmed_places(self.syncer, invite)
+        return invite
+
+    def _refuse_unconfirmed_places(self, syncer: Part, invite: Invite) -> None:
+        """Raise SettingsError if the syncer claims places or a store that the user hasn't named.
+
+        Without the run's folder, all that we know comes from the syncer's machine.
+        """
+        claimed = dict.fromkeys([syncer.table.on, *syncer.places])
+        confirmed = (HERE, *self.parts_by_place, *self.failed_places)  # `HERE` is this machine
+        options = [f"--site {quote(place)}" for place in claimed if place not in confirmed]
         if invite.store not in ("", self.store):
             parent, _, _run_name = invite.store.rpartition("/")  # such as s3://bucket/reef
             options.append(f"--at {quote(parent)}")
@@ -225,27 +233,27 @@ class FoundRun:
                 f"the syncer on {self.syncer_place} says that the run also uses other places. If "
                 f"these are yours, add them to this command: {printable(' '.join(options))}"
             )
-        return invite
 
-    def reaching(self, invite: Invite) -> AbstractContextManager[Watcher]:
+    def open_watcher(self, invite: Invite) -> AbstractContextManager[Watcher]:
         """A context with a `Watcher`, which polls the syncer for the run's status."""
         if self.syncer is not None:
             return reaching(self.places[self.syncer_place], self.syncer, invite)
-        # Without the syncer's part, use the invite as it is. If the run's log (its durable state)
-        # is in the run's folder, the watcher gets that as well.
+        # Without the syncer's part, we can't open a tunnel to it, so use the invite as it is. If
+        # the syncer saves its files in the run's folder, the watcher can read those as well.
         is_log_here = self.syncer_place in ("", HERE) and self.folder.invite.exists()
-        blobs = self.folder.blobs() if is_log_here and not invite.store else None
-        return nullcontext(Watcher(invite, blobs))
+        saved_files = self.folder.blobs() if is_log_here and not invite.store else None
+        return nullcontext(Watcher(invite, saved_files))
 
 
 @contextmanager
-def found_run(name: str, folder: RunFolder, known: list[str], store: str) -> Iterator[FoundRun]:
+def found_run(
+    name: str, folder: RunFolder, named_places: list[str], store: str
+) -> Iterator[FoundRun]:
     """Find a run's parts, and close the connections to their places afterwards.
 
-    `known` has the places that the user has named. Raises SettingsError if there is no trace of the
-    run.
+    Raises SettingsError if there is no trace of the run.
     """
     run = FoundRun(name, folder, store)
     with closing(run.places):
-        run.find(known)
+        run.find(named_places)
         yield run

@@ -56,11 +56,12 @@ def end_launched_run(run: FoundRun, invite: Invite, say: Callable[[str], None]) 
         return poll.silent_s > CHECK_EXIT_AFTER_S and not _poll_syncer_state(run).is_active
 
     poll = NO_SYNCER
-    syncer = run.found.get(run.syncer_place, {}).get(SYNCER)  # a `PartState`, polled earlier
+    # The syncer's `PartState`, as it was polled earlier.
+    syncer = run.parts_by_place.get(run.syncer_place, {}).get(SYNCER)
     if syncer is not None and syncer.phase == "running":
         say("ending the run")
         start_relay(run.folder)  # if the run has a relay, it is gone after this machine's reboot
-        with suppress(EngineError, RefusedHereError), run.reaching(invite) as watcher:
+        with suppress(EngineError, RefusedHereError), run.open_watcher(invite) as watcher:
             poll = _await_end(watcher, is_pointless_to_wait)
     with suppress(EngineError):
         # A syncer whose phase is "over" has exited with 0, so the run had ended before.
@@ -77,7 +78,7 @@ def end_manual_run(run: FoundRun, invite: Invite, say: Callable[[str], None]) ->
     is_store_here = has_begun(run.folder.blobs())  # the run's folder has the syncer's saved state
     if not is_store_here:
         raise SettingsError("the run's model is on its syncer's machine: use this command there")
-    with run.reaching(invite) as watcher:
+    with run.open_watcher(invite) as watcher:
         end_and_wait(watcher, say)
     until_s = time.monotonic() + ANSWER_S
     while has_syncer(invite):

@@ -154,7 +154,7 @@ class LogSearch:
             engine.prepare(syncer, work=None)
             engine.start(syncer)
         # This opens a tunnel if one is needed. The watcher polls the syncer for the run's status.
-        watcher = self.stack.enter_context(self.run.reaching(invite))
+        watcher = self.stack.enter_context(self.run.open_watcher(invite))
         poll = self._await_answer(watcher, engine)
         if poll.status["phase"] == ENDED and not self.may_restart:
             time.sleep(LINGER_S)  # don't begin a download from a syncer that is about to exit

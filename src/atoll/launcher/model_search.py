@@ -130,7 +130,7 @@ def _raise_if_model_may_exist(run: FoundRun, log: LogResult, has_damaged_copies:
         may_be_unreachable = bool(run.failed_places)
     if may_be_unreachable:
         raise EngineError("can't reach the syncer, which has the model")
-    if not run.syncer_place and any(run.found.values()):  # only sites were found
+    if not run.syncer_place and any(run.parts_by_place.values()):  # only sites were found
         raise EngineError("can't find the syncer: name its place with --site")
     has_syncer_run = run.syncer is not None or run.folder.syncer_ran_flag.exists()
     if has_damaged_copies or has_syncer_run:

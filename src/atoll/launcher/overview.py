@@ -96,7 +96,7 @@ class RunMonitor:
         can_connect = syncer is not None or bool(self.watcher.invite.store)
         if self._connected_to == target or not can_connect:
             return False
-        self.watcher = self._stack.enter_context(run.reaching(invite_at(run.folder.root)))
+        self.watcher = self._stack.enter_context(run.open_watcher(invite_at(run.folder.root)))
         self._connected_to = target
         runs_remotely = syncer is not None and syncer.is_active and run.syncer_place != HERE
         return runs_remotely and not self.watcher.blobs  # with `blobs`, it reads the run's files

@@ -66,8 +66,10 @@ class SharedSamples:
         """Whether the leases weren't enough for the last draw."""
         self.reader = LeaseReader()
         """Remembers how far the leases have been read."""
+        self.is_leased = False
+        """Whether the run leases out this dataset to the site. `reserve` turns it on."""
         self.num_ahead = 0
-        """How many leases to ask for in advance. At least 1 once `reserve` has been called."""
+        """How many leases to ask for in advance."""
 
     @property
     def num_samples(self) -> int:
@@ -75,20 +77,16 @@ class SharedSamples:
         return self._run_order.size
 
     @property
-    def is_leased(self) -> bool:
-        """Whether the run leases out this dataset to the site. If so, `reserve` has been called."""
-        return self.num_ahead != 0
-
-    @property
     def repeats(self) -> int:
         """How many samples were drawn in the site's own order because the leases had run out."""
         return self._num_own if self.is_leased else 0
 
     def reserve(self, num_samples: int) -> None:
-        """From now on, ask for enough leases in advance to cover `num_samples`."""
+        """From now on, draw from leases, and ask for enough in advance to cover `num_samples`."""
         samples_per_lease = self._channel.progress.lease_items
         num_leases = ceil_div(num_samples, samples_per_lease)
         self.num_ahead = min(MOST_IN_RESERVE, 1 + num_leases)
+        self.is_leased = True
 
     def has_reserve(self) -> bool:
         """Whether the leases that `reserve` asked for have arrived."""
@@ -107,9 +105,8 @@ class SharedSamples:
         positions += [(self._own_order, self._num_own + offset) for offset in range(num_own)]
         self._num_own += num_own
         self._note_repeating(num_own > 0)
-        return [
-            order.at(position) for order, position in positions[group.group :: group.num_groups]
-        ]
+        of_this_group = positions[group.group :: group.num_groups]
+        return [order.at(position) for order, position in of_this_group]
 
     def take_lease(self, batch_samples: int) -> range:
         """Draw a whole lease, and return its positions in the run's order. If there is none, the
@@ -117,7 +114,8 @@ class SharedSamples:
         """
         self.is_used = True
         positions = self.reader.draw_lease(self._channel.progress.leases)
-        self._num_own += 0 if positions else batch_samples
+        if not positions:
+            self._num_own += batch_samples
         self._note_repeating(not positions)
         return positions
 

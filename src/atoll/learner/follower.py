@@ -3,6 +3,7 @@
 A follower uses a read-only pass (the credential in an invite), so it can't change anything. `poll`
 blocks until it has the newest versions, or times out. Every version is checked against its digest.
 A model is divided into fragments, and each fragment is stored as several files, called tiles.
+The `Layout` says which parts of which tensors each tile holds.
 """
 
 from __future__ import annotations
@@ -35,11 +36,10 @@ from atoll.tensors.published import Published
 from atoll.tensors.tiles import Tile
 
 NUM_CONNECTIONS = 3
-PAUSE_S = 0.2
-CLOSE_S = 2.0
+RETRY_PAUSE_S = 0.2
+CLOSE_TIMEOUT_S = 2.0
 
 T = TypeVar("T")
-Take = Callable[[Tile, Tensor], None]
 
 
 class Follower(AbstractContextManager["Follower"]):
@@ -60,10 +60,11 @@ class Follower(AbstractContextManager["Follower"]):
         return self.versions
 
     def _fetch(self) -> None:
-        self._check_run()
+        self._check_store_holds_run()
         for fragment in range(self.layout.num_fragments):
-            # `NEWEST` makes the transport read the run's log to its end. That also finds the newest
-            # versions of the other fragments, so it is only needed for the first.
+            # `at_least` is the oldest version to accept. `NEWEST` makes the transport read the
+            # run's log to its end. That also finds the newest versions of the other fragments, so
+            # it is only needed for the first.
             at_least = NEWEST if fragment == 0 else 0
             download = partial(self._transport.download, self._connection, self.layout, fragment)
             try:
@@ -74,7 +75,7 @@ class Follower(AbstractContextManager["Follower"]):
                 # The changes don't fit the version that we hold, so download a full copy.
                 self._held[fragment] = download(None, at_least)
 
-    def _check_run(self) -> None:
+    def _check_store_holds_run(self) -> None:
         """Raise if the store now holds another run. A syncer needs no such check, because it would
         reject this run's pass.
         """
@@ -86,9 +87,9 @@ class Follower(AbstractContextManager["Follower"]):
         except StoreError as error:
             raise LinkBrokenError(str(error)) from error
 
-    def chain(self, fragment: int, timeout_s: float) -> Chain:
+    def newest_chain(self, fragment: int, timeout_s: float) -> Chain:
         """Look up which files make up a fragment's newest version: a full copy, and the changes
-        since. Pass the result to `tiles`, to read a model that is too large for `poll`.
+        since. Pass the result to `download_tiles`, to read a model that is too large for `poll`.
         """
         no_known_version = -1
         return _with_retries(
@@ -96,35 +97,41 @@ class Follower(AbstractContextManager["Follower"]):
             timeout_s,
         )
 
-    def tiles(
+    def download_tiles(
         self,
         chain: Chain,
         fragment: int,
         numbers: Sequence[int],
-        take: Take,
+        on_tile: Callable[[Tile, Tensor], None],
         timeout_s: float,
         bf16_names: Container[str] = (),
     ) -> None:
-        """Download the tiles with these `numbers`, without keeping them. `take` is called with each
-        tile and its values, from any thread. The tensors in `bf16_names` may arrive rounded to
-        bf16. Raises LinkError or TileDamaged.
+        """Download the tiles with these `numbers`, without keeping them.
+
+        `on_tile` is called with each tile and its values, from any thread. The tensors in
+        `bf16_names` may arrive rounded to bf16. Raises LinkError or TileDamaged.
         """
         transport, tiles = self._transport, self.layout.tiles[fragment]
 
         def read(connection: Connection, number: int) -> None:
             reader = transport.reader(connection, self.layout, fragment, number)
-            in_bf16 = all(span.piece.name in bf16_names for span in tiles[number].spans)
-            latest = partial(
-                reader.download_values, chain, tiles[number], transport.is_served, in_bf16
+            tile = tiles[number]
+            tensor_names = [span.piece.name for span in tile.spans]
+            download = partial(
+                reader.download_values,
+                chain,
+                tile,
+                is_served=transport.is_served,  # unlike a store, a syncer can add up the changes
+                in_bf16=all(name in bf16_names for name in tensor_names),
             )
-            take(tiles[number], _with_retries(latest, timeout_s))
+            on_tile(tile, _with_retries(download, timeout_s))
 
-        # This calls `read` for each tile, on several connections in parallel.
+        # The pool of download threads calls `read` for each tile, on several connections at once.
         transport.down.carry(self._connection, numbers, read)
 
     def close(self) -> None:
         """Close the connections."""
-        self._transport.stop(CLOSE_S)
+        self._transport.stop(CLOSE_TIMEOUT_S)
         self._connection.close()
         self._transport.close()
 
@@ -137,7 +144,7 @@ class Follower(AbstractContextManager["Follower"]):
         )
 
     def load_into(self, tensors: Mapping[str, Tensor]) -> None:
-        """Write the model into these tensors, which are keyed by canonical name."""
+        """Write the model into these tensors, which are keyed by their names in `layout`."""
         for fragment, published in self._held.items():
             scatter_(self.layout, fragment, published.values, tensors)
 
@@ -154,7 +161,7 @@ def _with_retries(work: Callable[[], T], timeout_s: float) -> T:
         except (LinkBrokenError, RefusedError) as error:
             if not error.retryable or time.monotonic() > until_s:
                 raise
-        time.sleep(PAUSE_S)
+        time.sleep(RETRY_PAUSE_S)
 
 
 def follow_run(

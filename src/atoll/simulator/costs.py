@@ -16,25 +16,25 @@ from atoll.tensors.settings import Codec, Rule
 
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
 
-RECEIVE_S, SERVE_S = 1.7e-9, 1.0e-9
+RECEIVE_S_PER_BYTE, SERVE_S_PER_BYTE = 1.7e-9, 1.0e-9
 """CPU time per byte that a merger process receives or sends, with TLS."""
-DECIDE_S = 0.2e-9
+DECIDE_S_PER_BYTE = 0.2e-9
 """CPU time of the syncer's main process, which authorizes each request, per byte transferred."""
 STEP_S, ADD_S = 2.2e-9, 0.4e-9
 """CPU time of a merge: per parameter, and per parameter of each pseudo-gradient. The `rda` rule
 reads each pseudo-gradient twice. The benchmark measures the total for four learners; the split is
 an estimate."""
-START_S = 11.5e-9
+STORE_INITIAL_S_PER_PARAM = 11.5e-9
 """CPU time per parameter to receive and store version 0 (the initial weights) in bf16."""
 PROCESS_BYTES = 400_000_000
 """The base memory of the syncer and of each merger process, without merge state and uploads."""
 
 # ---------------------------------------------------------------- benchmarks/default_costs.py
 
-READ_S, REPLAY_S = 4.5e-9, 0.85e-9
+READ_COPY_S_PER_PARAM, ADD_INCREMENT_S_PER_PARAM = 4.5e-9, 0.85e-9
 """CPU time per parameter to read and verify a full copy, and to read, verify and add an increment.
 The benchmark `late` measures the total for 12 increments; the split is an estimate."""
-WRITE_S = 36e-9
+WRITE_COPY_S_PER_PARAM = 36e-9
 """The remaining CPU time per parameter of a full copy in the benchmark `snapshots`, such as the
 time to write it."""
 
@@ -50,7 +50,7 @@ data to the other processes."""
 
 LIFTED_S = 2.2e-11
 """The extra CPU time of the `lifted` merge rule, per parameter and unit of the model's width."""
-LIFTED_BYTES = 24
+LIFTED_BYTES_PER_PARAM = 24
 """The memory that the `lifted` rule needs per parameter of the matrix that it is working on."""
 
 

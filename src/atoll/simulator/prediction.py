@@ -20,7 +20,7 @@ from atoll.simulator import costs
 from atoll.simulator.bucket_requests import hourly_request_cost
 from atoll.simulator.prediction_input import PredictedSite
 from atoll.simulator.round_traffic import HOUR_S, link_s
-from atoll.simulator.syncer_load import FULL_BYTES, SyncerLoad
+from atoll.simulator.syncer_load import FP32_BYTES, SyncerLoad
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class Prediction(SyncerLoad):
         """
         num_gpus = self.smallest_site.num_processes
         needs = costs.needs_per_gpu(
-            self.setup.params, self.P, num_gpus, value_bytes=FULL_BYTES, codec=self.uplink
+            self.setup.params, self.P, num_gpus, value_bytes=FP32_BYTES, codec=self.uplink
         )
         site_totals = {kind: num_gpus * size for kind, size in needs._asdict().items()}
         return site_totals | {"device": needs.device}

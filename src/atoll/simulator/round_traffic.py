@@ -77,7 +77,7 @@ class RoundTraffic:
         """Bytes that a learner receives per second."""
         return encoded_bytes(self.downlink, self.setup.params) / self.round_s
 
-    def fullness(self, site: PredictedSite) -> float:
+    def link_utilization(self, site: PredictedSite) -> float:
         """A site's link utilization in the busier direction. Above 1, the link can't keep up."""
         up_bytes_s = encoded_bytes(self.uplink_of(site), self.setup.params) / self.round_s
         return max(link_s(up_bytes_s, site.up_mbit_s), link_s(self.down_bytes_s, site.down_mbit_s))

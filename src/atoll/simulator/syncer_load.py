@@ -2,6 +2,7 @@
 
 `SyncerLoad` multiplies the measured costs in `costs.py` by the amount of data in a *round*, which
 is one merge of every fragment of the model. `Prediction` extends it, and `atoll plan` prints it.
+A name that ends in `_bytes_s` is in bytes per second, and any other `_s` is in seconds.
 
 The estimates follow what a real syncer does:
 
@@ -36,11 +37,11 @@ from atoll.tensors.sizes import encoded_bytes
 
 MAX_UTILIZATION: Final = 0.7
 """The share of the CPU to plan for. The rest is headroom for catching up and for new learners."""
-STATE_BYTES = 2
+STATE_BYTES_PER_PARAM = 2
 """Bytes per parameter of the mergers' state, which is the outer momentum in bf16."""
-FULL_BYTES = 4
+FP32_BYTES = 4
 """Bytes per parameter in a full copy, for a snapshot or a late learner."""
-FULL_COPIES = 3
+NUM_FULL_COPIES = 3
 """How many full copies are on disk at once: two are kept, and one is being written."""
 
 
@@ -63,7 +64,7 @@ class SyncerLoad(RoundTraffic):
 
     @property
     def rule(self) -> Rule:
-        """The merge rule that `rule = "auto"` will choose."""
+        """The merge rule that `rule = "auto"` will choose. "lifted" needs more CPU and memory."""
         return "mean" if self.setup.pretrained else "lifted"
 
     @property
@@ -95,7 +96,7 @@ class SyncerLoad(RoundTraffic):
         syncer = self.setup.syncer
         # Given bytes per second, `link_s` returns the share of the link that they use.
         utilization = max(link_s(sent, syncer.up_mbit_s), link_s(received, syncer.down_mbit_s))
-        return utilization > max(map(self.fullness, self.setup.sites))
+        return utilization > max(map(self.link_utilization, self.setup.sites))
 
     def join_s(self, site: PredictedSite) -> float:
         """How long a learner that joins late needs to download the model in fp32.
@@ -105,14 +106,14 @@ class SyncerLoad(RoundTraffic):
         """
         params = self.setup.params
         num_increments = self.rounds_per_full_copy / 2  # on average, it joins halfway to the next
-        num_bytes = float(FULL_BYTES * params)
-        serving_s = 0.0
+        num_bytes = float(FP32_BYTES * params)
         if self.setup.bucket is None:
-            serving_s = self.join_cpu_s(num_increments) / self._transfer_cores
-            serving_s = max(serving_s, link_s(num_bytes, self.setup.syncer.up_mbit_s))
+            computing_s = self.join_cpu_s(num_increments) / self._transfer_cores
+            syncer_s = max(computing_s, link_s(num_bytes, self.setup.syncer.up_mbit_s))
         else:
             num_bytes += num_increments * self._increment_bytes
-        return max(serving_s, link_s(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
+            syncer_s = 0.0
+        return max(syncer_s, link_s(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
 
     # ------------------------------------------------------------ CPU time
 
@@ -125,15 +126,14 @@ class SyncerLoad(RoundTraffic):
     def storing_s(self) -> float:
         """How long the syncer needs to receive and store version 0, the initial weights."""
         num_bytes = encoded_bytes(self.setup.dtype, self.setup.params)
-        # `START_S` was measured per parameter in bf16, which is per two bytes.
-        return costs.START_S * num_bytes / 2 / self._transfer_cores
+        # The cost was measured in bf16, where a parameter has two bytes.
+        return costs.STORE_INITIAL_S_PER_PARAM * num_bytes / 2 / self._transfer_cores
 
     @property
     def cpu_s(self) -> dict[str, float]:
         """The CPU time of one round on the syncer's machine, by activity.
 
-        "decide" is the main process's work, which authorizes each transfer. `DECIDE_S`, `RECEIVE_S`
-        and `SERVE_S` are seconds per byte. The other costs are seconds per parameter.
+        "decide" is the main process's work, which authorizes each transfer.
         """
         params = self.setup.params
         num_sites = len(self.setup.sites)
@@ -141,19 +141,22 @@ class SyncerLoad(RoundTraffic):
         num_recipients = 1 if self.setup.bucket else num_sites
         served_bytes = num_recipients * self._increment_bytes
         # A new full copy reads the old copy, adds each round's increment once, and is written.
-        copy_s = costs.READ_S + costs.WRITE_S
+        copy_s = costs.READ_COPY_S_PER_PARAM + costs.WRITE_COPY_S_PER_PARAM
+        snapshot_s_per_param = costs.ADD_INCREMENT_S_PER_PARAM + copy_s / self.rounds_per_full_copy
         return {
-            "decide": costs.DECIDE_S * (received_bytes + served_bytes),
-            "receive": costs.RECEIVE_S * received_bytes,
+            "decide": costs.DECIDE_S_PER_BYTE * (received_bytes + served_bytes),
+            "receive": costs.RECEIVE_S_PER_BYTE * received_bytes,
             "merge": costs.merge_s(params, num_sites, self.rule),
-            "serve": costs.SERVE_S * served_bytes,
-            "snapshots": (costs.REPLAY_S + copy_s / self.rounds_per_full_copy) * params,
+            "serve": costs.SERVE_S_PER_BYTE * served_bytes,
+            "snapshots": snapshot_s_per_param * params,
         }
 
     def join_cpu_s(self, num_increments: float) -> float:
         """The mergers' CPU time for a learner that joins this many rounds after a full copy."""
         per_parameter_s = (
-            costs.READ_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
+            costs.READ_COPY_S_PER_PARAM
+            + num_increments * costs.ADD_INCREMENT_S_PER_PARAM
+            + FP32_BYTES * costs.SERVE_S_PER_BYTE
         )
         return per_parameter_s * self.setup.params
 
@@ -181,7 +184,7 @@ class SyncerLoad(RoundTraffic):
     @property
     def cores(self) -> int:
         """How many cores the syncer uses in the first rounds, when it is busiest."""
-        first = self.at_first
+        first = self.at_first  # the same estimates, with the shorter rounds of the start
         wanted = math.ceil(sum(first.cpu_s.values()) / (MAX_UTILIZATION * first.round_s))
         return min(wanted, self.setup.syncer.cores)  # with fewer, the rounds are longer
 
@@ -201,13 +204,13 @@ class SyncerLoad(RoundTraffic):
     def state_on_disk_bytes(self) -> float:
         """The part of the mergers' state that doesn't fit its share of the memory."""
         in_memory_bytes = STATE_SHARE * 1e9 * self.setup.syncer.memory_gb
-        return max(0.0, STATE_BYTES * self.setup.params - in_memory_bytes)
+        return max(0.0, STATE_BYTES_PER_PARAM * self.setup.params - in_memory_bytes)
 
     @property
     def memory_bytes(self) -> float:
         """The syncer's total memory: processes, merge state, uploads, and one merge's workspace."""
-        state = STATE_BYTES * self.setup.params - self.state_on_disk_bytes
-        merge = costs.LIFTED_BYTES * self.fragment_params if self.rule == "lifted" else 0
+        state = STATE_BYTES_PER_PARAM * self.setup.params - self.state_on_disk_bytes
+        merge = costs.LIFTED_BYTES_PER_PARAM * self.fragment_params if self.rule == "lifted" else 0
         processes = (1 + self.num_mergers) * costs.PROCESS_BYTES
         return processes + state + self.upload_memory_bytes + merge
 
@@ -238,7 +241,7 @@ class SyncerLoad(RoundTraffic):
             service.snapshot_every_s / self.round_s,
             service.snapshot_every_merges / ProtocolSettings().P,
         )
-        if self.setup.bucket:
+        if self.setup.bucket:  # more often, because late learners download every increment
             num_rounds = min(num_rounds, KEPT_INCREMENTS)
         return max(1.0, num_rounds)
 
@@ -251,7 +254,8 @@ class SyncerLoad(RoundTraffic):
         snapshot every 10 rounds, the result is 20.
         """
         params = self.setup.params
-        threshold_bytes = (1 if self.setup.bucket else FOLD_AT) * FULL_BYTES * params
+        threshold_in_copies = 1 if self.setup.bucket else FOLD_AT
+        threshold_bytes = threshold_in_copies * FP32_BYTES * params
         rounds_to_threshold = threshold_bytes / self._increment_bytes
         rounds_per_snapshot = self._rounds_per_snapshot
         return rounds_per_snapshot * math.ceil(rounds_to_threshold / rounds_per_snapshot)
@@ -260,7 +264,7 @@ class SyncerLoad(RoundTraffic):
     def _stored_bytes_per_round(self) -> float:
         """Bytes that a round adds to the store: its increments, and its share of a full copy."""
         params = self.setup.params
-        return self._increment_bytes + FULL_BYTES * params / self.rounds_per_full_copy
+        return self._increment_bytes + FP32_BYTES * params / self.rounds_per_full_copy
 
     @property
     def _merge_disk_bytes(self) -> float:
@@ -280,12 +284,12 @@ class SyncerLoad(RoundTraffic):
     def disk_bytes(self) -> float:
         """The space that the run needs, on the syncer's disk or in the bucket."""
         params = self.setup.params
-        # Increments are kept from `KEPT_INCREMENTS` rounds before the second newest snapshot's
-        # full copy.
+        # Increments are kept back to the full copy of the second newest snapshot. The syncer keeps
+        # `KEPT_INCREMENTS` more rounds before that, so that slow learners can catch up.
         num_rounds = KEPT_INCREMENTS + self.rounds_per_full_copy + self._rounds_per_snapshot
         increments = num_rounds * self._increment_bytes
-        copies = FULL_COPIES * FULL_BYTES * params
-        event_recordings = KEPT_BYTES
+        copies = NUM_FULL_COPIES * FP32_BYTES * params
+        event_recordings = KEPT_BYTES  # the size limit of the syncer's recorded events
         return copies + increments + self.state_on_disk_bytes + event_recordings
 
     @property
@@ -297,4 +301,4 @@ class SyncerLoad(RoundTraffic):
         """
         params = self.setup.params
         increments = self.rounds_per_full_copy / 2 * self._increment_bytes
-        return ServiceSettings().keep_snapshots * round(FULL_BYTES * params + increments)
+        return ServiceSettings().keep_snapshots * round(FP32_BYTES * params + increments)

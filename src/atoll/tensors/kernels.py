@@ -40,8 +40,11 @@ class Rates(NamedTuple):
     """
 
     now: float
+    """The factor by which D moves the model in this merge."""
     applied: float
+    """The fraction of the momentum that moves the model in this merge."""
     ever: float
+    """The factor by which D moves the model in this merge and all later ones together."""
 
     @classmethod
     def of(cls, outer: OuterSettings) -> Rates:
@@ -53,6 +56,10 @@ class Rates(NamedTuple):
 class Kernels(Protocol):
     """The interface of this module and of `fused.py`. Ranges of values begin and end at multiples
     of `tiles.ALIGN`.
+
+    A `TileFile` is one encoded tile in memory. If it is quantized, it has an integer code for each
+    value, and a scale for each block of values. `start` is the position in that tile of the first
+    value of the tensors that are passed.
     """
 
     def code_squares(self, file: TileFile) -> Tensor:
@@ -71,7 +78,8 @@ class Kernels(Protocol):
         self, out: Tensor, base: Tensor, terms: Sequence[Term], start: int, published: Tensor | None
     ) -> None:
         """Write `base` plus the terms to `out`. If `published` is given, round it to the dtype of
-        `out` too, and subtract it in that dtype.
+        `out` too, and subtract it in that dtype. `out` is then the change from the old version to
+        the new, which a learner can add to its model without losing its unmerged work.
         """
 
     def step_(
@@ -84,25 +92,26 @@ class Kernels(Protocol):
 
 def code_squares(file: TileFile) -> Tensor:
     """See `Kernels`."""
-    codes = unpacked_codes(file.codec, file.arrays[1]).float()
+    _scales, packed_codes = file.arrays
+    codes = unpacked_codes(file.codec, packed_codes).float()
     return codes.mul_(codes).sum(-1).int()  # whole numbers below 2^24, so any order is exact
 
 
 def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
     """See `Kernels`."""
-    arrays = [(file.codec, file.arrays, factor) for file, factor in terms]
+    encoded_terms = [(file.codec, file.arrays, factor) for file, factor in terms]
     for first, stop in chunk_bounds(len(out)):
         chunk = out[first:stop]
-        for codec, part, factor in arrays:
-            chunk.add_(decode_range(codec, part, start + first, start + stop, factor))
+        for codec, arrays, factor in encoded_terms:
+            chunk.add_(decode_range(codec, arrays, start + first, start + stop, factor))
 
 
 def cut_(model: Tensor, published: Tensor, out: TileFile, start: int) -> None:
     """See `Kernels`."""
     arrays = out.arrays
     for first, stop in chunk_bounds(len(model)):
-        work = change_of(model[first:stop], published[first:stop])
-        encode_range(out.codec, work, arrays, start + first)
+        change = change_of(model[first:stop], published[first:stop])
+        encode_range(out.codec, change, arrays, start + first)
 
 
 def change_of(model: Tensor, published: Tensor) -> Tensor:
@@ -129,8 +138,10 @@ def step_(
     arrays = out.arrays
     for first, stop in chunk_bounds(len(span)):
         at = slice(span.start + first, span.start + stop)
-        work, old = torch.zeros(stop - first), momentum[at].float()
-        add_(work, terms, at.start)
-        encode_range(out.codec, (work * rates.now).add_(old * rates.applied), arrays, at.start)
-        moved = decode_range(out.codec, arrays, at.start, at.stop)
-        momentum[at] = work.mul_(rates.ever).add_(old).sub_(moved)
+        merged = torch.zeros(stop - first)  # D in the formulas of `Rates`
+        add_(merged, terms, at.start)
+        old_momentum = momentum[at].float()
+        increment = (merged * rates.now).add_(old_momentum * rates.applied)
+        encode_range(out.codec, increment, arrays, at.start)
+        increment = decode_range(out.codec, arrays, at.start, at.stop)  # as the codec rounded it
+        momentum[at] = merged.mul_(rates.ever).add_(old_momentum).sub_(increment)

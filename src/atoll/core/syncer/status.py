@@ -94,7 +94,7 @@ class CoreStatus(ProgressStatus, total=False):
     """Once the run has ended: what to expect of its model, if it was short (`quality.py`)."""
     site_warnings: list[str]
     """Warnings about loops that won't run to their end, and about very long evaluations."""
-    seen: dict[str, share_status.Seen]
+    seen: dict[str, share_status.SiteContribution]
     """How much of each site's work is in the model."""
     shares_left_s: float | None
     """The time that the slowest dataset still needs. None without shares or a length in steps."""
@@ -159,7 +159,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "findings": batch_check.findings(state.workload),
         "outlook": extent.short_run_warnings(state.workload, settings, run),
         "site_warnings": [*filter(None, loop_warnings), *stalls.long_pauses(state, run)],
-        "seen": share_status.seen(state.workload, settings, run),
+        "seen": share_status.contributions(state.workload, settings, run),
         "shares_left_s": share_status.left_s(state.workload, settings, run),
         "leases_held": total(map(len, leases.by_life.values())),
         "repeated_items": leases.repeated_samples,

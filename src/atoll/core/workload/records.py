@@ -1,4 +1,4 @@
-"""Applies the log's records to the workload's state.
+"""Applies the log's records to the workload's state: the run's length, its sites and their data.
 
 The syncer writes each lasting decision to its log as a *record*: a kind, and fields that are
 strings. The same code applies a record live and after a restart, so both give the same state.
@@ -12,7 +12,7 @@ strings. The same code applies a record live and after a restart, so both give t
     retired       a site is no longer expected             `commands.py`
     gave_up       a site's command has failed for good     `commands.py`
     lease, read   samples were leased, or are merged       `orders.py`
-    seat          how far a seat has read in its stream    `orders.py`
+    seat          how far a seat has read streamed data    `orders.py`
     loop          which seat a plain loop has              `loop_seats.py`
     slices        how the seats divide each batch          `reslicing.py`
     non-iid       the data has turned out to be non-IID    `merges.py`
@@ -24,7 +24,8 @@ runs to its own end. `join_records.py` and `seat_records.py` apply joins and cha
 The field `learner` is a site's name. A flag is true if its field is present. Some fields say "row"
 or "item" for a sample, because old logs must stay readable.
 
-The method applies each record after this module, so `state.view` shows the run as it was before.
+The *method* (`core/method/`) decides on merges and on who is a member. `state.view` is its state.
+It applies each record after this module, so `state.view` shows the run as it was before.
 """
 
 from __future__ import annotations
@@ -58,12 +59,8 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
             state.missing.pop(fields["learner"], None)
             state.seats.vacate(fields["learner"])
         case "gave_up":
-            absence = Missing(
-                float(fields["since_s"]), GAVE_UP, wont_return=True, has_given_up=True
-            )
-            remember(state.missing, fields["learner"], absence)
-            state.seats.forget_unconfirmed_end(fields["learner"])
-        case "lease":
+            _give_up(state, fields)
+        case "lease":  # one life has got some blocks of samples from the shared dataset
             state.leases.note_saved(
                 int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields)
             )
@@ -76,7 +73,17 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
         case "slices":
             seat_records.apply_slices(state, fields)
         case "non-iid":
-            state.non_iid_why, state.length.extra_work = fields["why"], int(fields["extra"])
+            state.non_iid_why = fields["why"]
+            state.length.extra_work = int(fields["extra"])  # added for data that is behind
+
+
+def _give_up(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `gave_up` record: the site is missing, and won't return."""
+    name = fields["learner"]
+    absence = Missing(float(fields["since_s"]), why=GAVE_UP, wont_return=True, has_given_up=True)
+    remember(state.missing, name, absence)  # a dict assignment, with a limit on the dict's size
+    # If its loop seemed to end early, the same failure may have caused that.
+    state.seats.forget_unconfirmed_end(name)
 
 
 def _end_life(state: WorkloadState, fields: Fields) -> None:
@@ -111,10 +118,12 @@ def _enter_phase(state: WorkloadState, fields: Fields) -> None:
     """Apply a `phase` record. Its `initialiser` is the site that sent the initial weights."""
     old, new = state.view.phase, fields["phase"]
     if old == INITIAL and new != SUSPENDED:  # the initial weights are saved
-        state.length.founded_s = state.view.now_s
+        state.length.founded_s = state.view.now_s  # the wait for the first sites counts from here
         if initialiser := state.sites.get(fields.get("initialiser", "")):
+            # If that site has loaded a checkpoint, its plan says how much is trained already.
             state.length.begin_with(initialiser.plan or NO_PLAN)
-    if old != INITIAL and new in (INITIAL, TRAINING):  # the run goes on
+    if old != INITIAL and new in (INITIAL, TRAINING):
+        # The run goes on, for example after a suspension, so it is no longer paused or idle.
         state.merging_paused_since_s = state.idle_since_s = NEVER
 
 
@@ -136,9 +145,9 @@ def _list_sites(state: WorkloadState, fields: Fields) -> None:
                 state.missing.pop(name, None)
     state.listed = names
     state.lists_own_data = "has_own_data" in fields
-    state.idle_since_s = NEVER
+    state.idle_since_s = NEVER  # not idle: sites are about to start
     for name in names:
         if name in state.sites:
             state.sites[name].has_loop_ended = name in left_stopped
-        if name in state.given_up:
+        if name in state.given_up:  # it is still missing, but may now return
             state.missing[name] = Missing(state.view.now_s, "it is being started again")

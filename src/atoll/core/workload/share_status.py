@@ -3,6 +3,15 @@
 With non-IID data, each dataset has a *share* of the run, and steps that run too far ahead of the
 slowest dataset don't *count* (`share_weights.py`). Users then want to know why, which site slows
 the run down, and whether the model learns every site's data. Nothing here changes the state.
+
+Datasets are told apart by `data_key`: a fingerprint of the contents, or else the site's name. The
+*expected* sites are the trusted ones that are present or missing. *Work* is an amount of training,
+usually in samples. `run` is the run file's settings, and `run.distribution` is its `[run] data`.
+Steps come in three sizes:
+
+    a site's step     what one site trains on at a time, such as 8 samples
+    the run's step    the largest step of the run's first sites; speeds are measured in these
+    a config's step   the same, before Atoll divided the batch among the sites; users see these
 """
 
 from __future__ import annotations
@@ -47,7 +56,7 @@ def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
         if run.distribution == "auto":
             why = f'{state.non_iid_why} ([run] data = "iid" overrules this)'
         return f"the sites' data is non-IID, so each counts by its share, whatever its speed: {why}"
-    if sites_with_shares(state, run):
+    if sites_with_shares(state, run):  # the only other reason for shares
         return (
             "the config counts epochs over each site's own data, so each counts by its size, "
             'whatever its speed ([run] data = "iid" overrules this)'
@@ -55,8 +64,7 @@ def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
     sites = expected_sites(state)
     datasets = {data_key(name, site, run) for name, site in sites.items()}
     if run.distribution == "iid":
-        names_shared_dataset = run.shared_items != 0
-        why = "the run hands it out" if names_shared_dataset else "as set in the run file"
+        why = "the run hands it out" if _has_shared_dataset(run) else "as set in the run file"
     elif len(sites) > 1 and len(datasets) == 1:
         why = "its fingerprints are the same"
     else:
@@ -64,10 +72,15 @@ def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
     return f"the sites' data is IID, so work counts by tokens: {why}"
 
 
+def _has_shared_dataset(run: RunSettings) -> bool:
+    """Whether the run file names one dataset, whose samples the syncer hands out to the sites."""
+    return run.shared_items != 0
+
+
 def _step_times_s(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings
 ) -> dict[str, float]:
-    """How long each dataset needs for its share of one step of the run, by `data_key`.
+    """How long each dataset needs for its share of the run's step, by `data_key`.
 
     Empty unless the run is training, and all speeds are known.
     """
@@ -83,7 +96,8 @@ def left_s(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
     if not times_s or run.unit != "steps":
         return None
     work_per_step = state.length.largest_step_work
-    steps_left = max(0, state.length.total(run) - state.trained_work) / work_per_step
+    work_left = max(0, state.length.total(run) - state.trained_work)
+    steps_left = work_left / work_per_step
     return steps_left * max(times_s.values())
 
 
@@ -96,7 +110,8 @@ def describe_slowest_data(
         return ""
     slowest = max(times_s, key=times_s.__getitem__)
     # Without shares, every step would count, and the run would go at the sum of the speeds.
-    slowdown = times_s[slowest] * math.fsum(speeds_by_data(state, run).values())
+    steps_per_s_without_shares = math.fsum(speeds_by_data(state, run).values())
+    slowdown = times_s[slowest] * steps_per_s_without_shares
     if slowdown < NOTABLE_SLOWDOWN:
         return ""
     who = enumerated([name for name, data in data_keys(state, run).items() if data == slowest])
@@ -126,7 +141,7 @@ def bad_fit_warning(state: WorkloadState, run: RunSettings) -> str:
     )
 
 
-class Seen(TypedDict):
+class SiteContribution(TypedDict):
     """How much of one site's work is in the model. The field names are keys of `watch --json`."""
 
     data: str
@@ -141,21 +156,23 @@ class Seen(TypedDict):
     """The share of its dataset; 0 if work is weighted by tokens."""
 
 
-def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> dict[str, Seen]:
+def contributions(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> dict[str, SiteContribution]:
     """Each trusted site's work in the model. Empty if the run file names a shared dataset."""
-    if run.shared_items:
+    if _has_shared_dataset(run):
         return {}
     shares = shares_of(state, settings, run)
     by_site = {}
     for name, site in sorted(state.sites.items()):
         data, plan = data_key(name, site, run), site.plan or Plan()
-        size = _config_steps_per_step(state, run, site)
-        by_site[name] = Seen(
+        to_config_steps = _config_steps_per_step(state, run, site)
+        steps_for_all_epochs = max(1, plan.assignment.steps)  # if the site trained on its own
+        by_site[name] = SiteContribution(
             data=data,
-            steps=site.merged_steps * size,
-            counted=site.counted_steps * size,
-            # `assignment.steps` is how many steps the site would need for all epochs on its own.
-            passes=site.counted_steps * plan.job.epochs / max(1, plan.assignment.steps),
+            steps=site.merged_steps * to_config_steps,
+            counted=site.counted_steps * to_config_steps,
+            passes=site.counted_steps * plan.job.epochs / steps_for_all_epochs,
             share=shares.get(data, 0.0),
         )
     return by_site
@@ -163,6 +180,9 @@ def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> 
 
 def _config_steps_per_step(state: WorkloadState, run: RunSettings, site: TrustedSite) -> float:
     """The size of a site's steps: 0.25 if they have 8 samples, and the config's steps have 32."""
-    if site.counted_steps and run.unit == "steps":  # take the mean: batch slices change the size
-        return site.merged_work / site.counted_steps / state.length.config_step_size
-    return state.length.step_work(site.step_size) / state.length.config_step_size
+    if site.counted_steps and run.unit == "steps":
+        # Take the mean, because the site's part of each batch can change during the run.
+        work_per_step = site.merged_work / site.counted_steps
+    else:
+        work_per_step = state.length.step_work(site.step_size)
+    return work_per_step / state.length.config_step_size

@@ -61,7 +61,7 @@ class TensorReader:
         layout = follower.layout
         fragments = range(layout.num_fragments)
         self._chains = dict(
-            chains or {each: follower.chain(each, self._timeout_s) for each in fragments}
+            chains or {each: follower.newest_chain(each, self._timeout_s) for each in fragments}
         )
         """The version of each fragment that is read, by fragment number. It never changes."""
         self._specs = {spec.name: spec for spec in layout.tensors}
@@ -121,13 +121,15 @@ class TensorReader:
                 return
         chain = self._chains[fragment]
         try:
-            self._follower.tiles(
+            self._follower.download_tiles(
                 chain, fragment, tile_numbers, copy_from_tile, self._timeout_s, self._bf16_names
             )
         except (TileDamaged, RefusedError) as error:
             # The run deletes a chain's files once it has written a new full copy. If it hasn't,
             # the error has another cause.
-            newest = chain if self._is_snapshot else self._follower.chain(fragment, self._timeout_s)
+            newest = chain
+            if not self._is_snapshot:
+                newest = self._follower.newest_chain(fragment, self._timeout_s)
             if newest.full.name == chain.full.name:
                 raise
             raise MovedOnError(

@@ -13,7 +13,8 @@ or to the syncer's `SharedModel`. The model is merged one *fragment* at a time:
     install   site     writes it into its model
 
 `learner` is always a site's name. A `node` is the site's simulated learner in the world, and
-`node.core.state.run` is what the syncer last told it about the run.
+`node.core.state.run` is what the syncer last told it about the run. `number` identifies
+one of a site's pseudo-gradients.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class RunTensors(Payload):
         self._settings = settings
         self.shared = SharedModel(task, first, settings, merge, outer)
         self.script = SCRIPTS[task.loop](task, settings)
-        """Determines which samples each site trains on."""
+        """The kind of training script that the sites run. It picks each site's samples."""
         self.steps = dict.fromkeys(sites, 0)
         """The steps that each site has taken, in all of its processes."""
         self.num_samples = 0
@@ -154,8 +155,9 @@ class RunTensors(Payload):
 
     def cut(self, learner: str, fragment: int, number: int) -> None:
         # On a slow link, the syncer may have asked for a codec with fewer bits.
-        coding = self.world.learners[learner].core.state.holdings[fragment].cut_coding
-        self._processes[learner].cut(fragment, number, codec_of(coding, self._settings.uplink))
+        fragment_state = self.world.learners[learner].core.state.holdings[fragment]
+        codec = codec_of(fragment_state.cut_coding, self._settings.uplink)
+        self._processes[learner].cut(fragment, number, codec)
 
     def upload(self, pseudo_gradient: PseudoGradient) -> bytes:
         """Give the tensor straight to the shared model. No bytes travel, so this returns none."""
@@ -164,7 +166,7 @@ class RunTensors(Payload):
         process = self._processes[learner]
         sent = process.pseudo_gradients[pseudo_gradient.id.number].clone()
         sent = self._falsify_if_dishonest(learner, fragment, sent)
-        process.make_buffers_absolute_(fragment, sent)
+        process.make_buffers_absolute_(fragment, sent)  # buffers are sent as values, not changes
         self.shared.receive(pseudo_gradient.id, sent)
         return b""
 
@@ -205,7 +207,12 @@ class RunTensors(Payload):
         because the shared model has the tensors.
         """
         merged = self.shared.merge(order)
-        # A pseudo-gradient's ID begins with its site's name and a dot.
-        self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)
+        # The world reads these two fields of `Payload` after the merge.
+        self.outliers = tuple(map(_site_of, merged.outliers))
         self.cosines = merged.cosines
         return super().merge(order, bodies)
+
+
+def _site_of(pseudo_gradient_id: str) -> str:
+    """The site's name in an ID such as "lab.3.1"."""
+    return pseudo_gradient_id.partition(".")[0]
