@@ -20,7 +20,7 @@ from statistics import median
 from _common import machine, write_results
 from selenium import webdriver
 
-from atoll.common.observe.dashboard import document, saved
+from atoll.common.observe.dashboard import document, standalone_html
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 from common.observe.dashboard.made_up import history_of
@@ -68,7 +68,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "run.html"
         past = history_of(Path(folder), arguments.islands, arguments.seconds)
-        file.write_text(saved(past), encoding="utf-8")
+        file.write_text(standalone_html(past), encoding="utf-8")
         first_ms = []
         for _ in range(5):
             driver.get(file.as_uri())

@@ -99,7 +99,7 @@ def test_failed_start_leaves_the_rest_of_the_store_alone(root: Path) -> None:
 def test_down_leaves_what_has_appeared_in_the_runs_folders(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("STATUS_S", "LETTER_S", "ENTRY_S"):  # no syncer will answer
+    for name in ("STATUS_S", "STORE_DELAY_S", "ENTRY_S"):  # no syncer will answer
         monkeypatch.setattr(f"atoll.common.syncer_client.{name}", 0.05)
     monkeypatch.setattr("atoll.common.watcher.ENTRY_S", 0.05)
     assert command("init", "reef", "--at", root / "shared") == command("invite", "reef", "a") == 0

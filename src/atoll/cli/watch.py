@@ -36,7 +36,7 @@ from atoll.cli.output import OpensDashboard, WatchedRun, print_json
 from atoll.cli.quantities import short_duration
 from atoll.cli.summary import is_silence_explained, json_summary
 from atoll.common.observe.account import account_in
-from atoll.common.observe.dashboard import saved
+from atoll.common.observe.dashboard import standalone_html
 from atoll.common.observe.status import Status, is_at_rest, worded_for
 from atoll.common.watcher import Poll, Watcher, dashboard_address, history_of
 from atoll.core.explain import Audience
@@ -72,12 +72,13 @@ def watch(
     This is read-only. It exits when the run ends, or on Ctrl-C.
     """
     with ExitStack() as stack:
-        if RunFolder(run).places_file.exists():
-            # `atoll up` started this run, so its machines can tell why a syncer is silent.
+        was_started_by_up = RunFolder(run).places_file.exists()
+        if was_started_by_up:
+            # A monitor also asks the run's machines, so its polls can say why a syncer is silent.
             monitor = stack.enter_context(monitoring(RunFolder(run)))
             poll_again = monitor.poll
             first_poll = poll_again()
-            watcher = monitor.watcher
+            watcher = monitor.watcher  # only now: the first poll finds out how to reach the syncer
         else:
             watcher = watcher_at(run)
             poll_again = watcher.poll
@@ -137,7 +138,7 @@ def _polls(poll: Poll, poll_again: Callable[[], Poll], every_s: float) -> Iterat
 
 def save_dashboard(watcher: Watcher, file: Path) -> None:
     """Save the run's dashboard as one HTML file, with the current data in it."""
-    html = saved(history_of(watcher))
+    html = standalone_html(history_of(watcher))
     try:
         file.write_text(html, encoding="utf-8")
     except OSError as error:
@@ -164,8 +165,9 @@ def status_line(poll: Poll, run_name: str, run: Path) -> str:
 def _state_and_why(poll: Poll, run_name: str, run: Path) -> tuple[str, str]:
     """The two parts of `status_line`: the run's state, and the reason, which may be empty.
 
-    The status is used if it is current or final, or if the launcher has added why the syncer is
-    silent. Otherwise the state is "unknown", and the reason comes from the failed poll.
+    After a failed poll, `poll.status` is the last known status. It is still used if it is final,
+    or if the monitor has added why the syncer is silent. Otherwise the state is "unknown", and the
+    reason comes from the failed poll.
     """
     unknown = f"run '{run_name}' unknown"
     is_explained = is_silence_explained(poll) and not poll.is_store_at_fault
@@ -174,7 +176,7 @@ def _state_and_why(poll: Poll, run_name: str, run: Path) -> tuple[str, str]:
         status = worded_for(poll.status, Audience("run", run=as_argument(run)))
         state, why = headline_parts(status)
         return f"run '{run_name}' {state}", why
-    if poll.is_store_at_fault:
+    if poll.is_store_at_fault:  # the run's bucket or folder is failing, so the syncer may be fine
         return unknown, poll.why
     if not poll.silent_s:  # the first unanswered poll
         return unknown, f"no syncer is responding ({poll.why}); start one if none is running"
@@ -190,7 +192,7 @@ def view(poll: Poll, run_name: str, run: Path) -> Group:
     parts: list[Text | Table] = [Text(state, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
-    has_metrics = "tally" in poll.status  # the key is missing until the run has a model
+    has_metrics = "tally" in poll.status  # the run's counters, missing until a learner has joined
     if has_metrics and not (is_at_rest(poll.status) or is_silence_explained(poll)):
         parts += [truncated(line) for line in metric_lines(poll.status)]
         parts.append(_site_table(poll.status))
@@ -198,7 +200,8 @@ def view(poll: Poll, run_name: str, run: Path) -> Group:
 
 
 def _site_table(status: Status) -> Table:
-    account = account_in(status)
+    """One row for each site, with its progress and its share of the merged work."""
+    account = account_in(status)  # how much work each site has contributed
     table = Table(box=None, pad_edge=False)
     # In a run that is counted in steps, the "tokens" may be images or other samples.
     unit = "inputs" if status.get("budget_steps") else "tokens"

@@ -51,7 +51,7 @@ from atoll.core.events import SitesListed
 
 STATUS_S = 2.0
 """The default time limit for a request, such as a poll."""
-LETTER_S = 5.0
+STORE_DELAY_S = 5.0
 """Extra time for a request and its response to pass through a store."""
 ENTRY_S = 2.0
 """A syncer that is running writes a log entry within this time."""
@@ -139,10 +139,10 @@ def _send_command(invite: Invite, path: str, action: str, body: bytes = b"") -> 
     """
     _, why = ask_syncer(invite, "POST", f"{ROOT}/{invite.run}/{path}", COMMAND_S, body)
     if why:
-        if invite.store:  # if the store is the cause, these calls raise a more specific error
+        if invite.store:  # if the store is the cause, report that instead
             blobs = store_at(invite.store)
-            check_run(blobs, invite.run_id)
-            is_being_written(blobs, 0.0)
+            check_run(blobs, invite.run_id)  # raises if the store holds another run
+            is_being_written(blobs, within_s=0.0)  # raises if the store fails, or its listing lags
         raise UnreachableError(
             f"can't {action}, because the syncer for run {invite.run!r} isn't responding ({why}): "
             "restart the syncer, then try again"
@@ -242,7 +242,7 @@ def _send_once(endpoint: Endpoint, request: Request, limit_s: float) -> bytes:
     if endpoint.store:
         conversation = Conversation(endpoint)
         try:
-            return conversation.ask(request, limit_s=limit_s + LETTER_S)
+            return conversation.ask(request, limit_s=limit_s + STORE_DELAY_S)
         finally:
             conversation.close(CLOSE_S)
     with closing(BulkConnection(endpoint, RateLimit())) as connection:

@@ -29,7 +29,7 @@ from shlex import quote
 
 from atoll.common.links import LinkError
 from atoll.common.observe.account import account_in
-from atoll.common.observe.dashboard import SiteOutput, saved
+from atoll.common.observe.dashboard import SiteOutput, standalone_html
 from atoll.common.observe.dashboard.past import Past
 from atoll.common.observe.status import Status
 from atoll.common.protocol import AccessError
@@ -241,7 +241,9 @@ class Teardown:
             self._fetch_files(output)
         if self._history.status:
             with self._collecting_problems():
-                dashboard_html = saved(self._history, self._last_output, self.best_checkpoint)
+                dashboard_html = standalone_html(
+                    self._history, self._last_output, self.best_checkpoint
+                )
                 output.save("page.html", dashboard_html)
         self.output = output.root if output.root.exists() else None
 

@@ -24,7 +24,7 @@ from atoll.common.store.disk import write_whole
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
 from atoll.launcher.working_folder import EXCLUSION_FILES
-from atoll.learner.adapter.written_files import is_result
+from atoll.learner.adapter.written_files import was_written_by_site
 
 SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".jsonnet", ".toml", ".cfg", ".ini", ".gin")
 """The suffixes of code and config files."""
@@ -60,6 +60,7 @@ class Experiment(msgspec.Struct, frozen=True):
         """
         changes = []
         for name, command in self.commands.items():
+            # A new site defaults to its current values, so that it compares as unchanged.
             if earlier.commands.get(name, command) != command:
                 changes.append(f"the command was `{earlier.commands[name]}`, and is `{command}`")
             if earlier.variables.get(name, self.variables[name]) != self.variables[name]:
@@ -72,9 +73,9 @@ class Experiment(msgspec.Struct, frozen=True):
         for path, digest in earlier.files.items():
             if not Path(path).exists():
                 changes.append(f"{path} was deleted")
-            elif self.files.get(path, digest) != digest:
+            elif self.files.get(path, digest) != digest:  # a file that no longer counts is ignored
                 changes.append(f"{path} was edited")
-        return list(dict.fromkeys(changes))
+        return list(dict.fromkeys(changes))  # without duplicates
 
     def save(self, folder: RunFolder) -> None:
         """Save this experiment in the run's folder, for the next `atoll up` to compare with."""
@@ -94,10 +95,11 @@ def experiment_of(file: SitesFile, run_file: Path | None, folder: RunFolder) -> 
     The run file doesn't count, because `atoll up` applies changes to it by itself.
     """
     commands = {site.name: site.command for site in file.sites}
-    named = map(Path, re.findall(r"[\w./-]+", " ".join(commands.values())))
+    words_in_commands = map(Path, re.findall(r"[\w./-]+", " ".join(commands.values())))
     files = {}
-    for path in (*_candidate_files(), *named):
-        if path.suffix not in SUFFIXES or is_result(path, folder.claims):
+    for path in (*_candidate_files(), *words_in_commands):
+        # `claims` records which paths the sites write to. A `metrics.json` isn't a config.
+        if path.suffix not in SUFFIXES or was_written_by_site(path, folder.claims):
             continue
         with suppress(OSError):  # a name may only exist at the sites
             if path.stat().st_size <= MAX_FILE_BYTES and not (run_file and path.samefile(run_file)):
@@ -107,9 +109,13 @@ def experiment_of(file: SitesFile, run_file: Path | None, folder: RunFolder) -> 
 
 
 def _candidate_files() -> Iterator[Path]:
-    """Yield the files in the working folder, skipping hidden, data and result folders."""
-    for folder, folders, files in os.walk("."):
-        names = (*folders, *files)
+    """Yield the files in and below the working folder that may be code or configs.
+
+    Hidden and excluded folders are skipped. In a folder with data or results, only Python code
+    counts. The working folder itself always counts in full.
+    """
+    for folder, subfolders, files in os.walk("."):  # it only enters what is left in `subfolders`
+        names = (*subfolders, *files)
         is_excluded = any(name in EXCLUSION_FILES for name in names)  # such as a virtualenv
         has_results = any(RESULT_NAME.fullmatch(name) for name in names)
         has_data = len(names) > MAX_FOLDER_ENTRIES
@@ -118,7 +124,9 @@ def _candidate_files() -> Iterator[Path]:
         elif not is_excluded:
             # A Python package may contain a few weights, so keep its code and its subpackages.
             yield from (Path(folder, name) for name in files if name.endswith(".py"))
-            folders[:] = [name for name in folders if Path(folder, name, "__init__.py").exists()]
+            subfolders[:] = [
+                name for name in subfolders if Path(folder, name, "__init__.py").exists()
+            ]
         else:
-            folders.clear()
-        folders[:] = [name for name in folders if not name.startswith(".")]
+            subfolders.clear()
+        subfolders[:] = [name for name in subfolders if not name.startswith(".")]

@@ -1,8 +1,8 @@
 """Runs the syncer as a process: handles signals, restarts the service, and picks the exit code.
 
-`SyncerProcess` wraps `SyncerService`. It starts a new service after a merger has died or the run
-was rolled back. It can also act as a *standby*, which waits and takes over the run when the active
-syncer goes silent.
+`SyncerProcess` wraps `SyncerService`. It starts a new service after a *merger* (a worker that does
+the tensor arithmetic) has died, or after `atoll rollback` has reset the run. It can also act as a
+*standby*, which waits and takes over the run when the active syncer goes silent.
 
 Only one syncer can write each entry of the run's log, so a syncer takes over by writing the next
 entry. The previous syncer is then *fenced*: its next write raises `Fenced`. To avoid fencing a
@@ -40,9 +40,9 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from atoll.common.protocol import site
 from atoll.common.protocol.addresses import refuse_plain_listener
 from atoll.common.protocol.passes import run_id
+from atoll.common.protocol.site import report, tell_supervisor
 from atoll.common.store import BucketFailed, DiskFailed, DiskFull, StoreError
 from atoll.common.store.log import Fenced
 from atoll.common.store.log.identity import check_run
@@ -60,7 +60,7 @@ from atoll.syncer.standby import EXIT, POLL_S, TAKE_OVER, OwnerWatch, StandbyDec
 from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
-"""The exit codes."""
+"""The exit codes in the table above. `MISTAKE` is the user error."""
 MAX_MERGER_LOSSES = 5
 """Give up after the mergers have died this many times in a row without completing a merge."""
 LAST_EVALUATION_S = 600.0
@@ -109,7 +109,7 @@ class SyncerProcess:
             log.error("can't start the syncer: %s", error)
             return FAILED
         finally:
-            site.tell_supervisor("left")  # only has an effect under a supervisor, as in `atoll up`
+            tell_supervisor("left")  # only has an effect under a supervisor, as in `atoll up`
 
     def stop(self) -> None:
         """Stop the service, or stop waiting to start it. Call it from any thread."""
@@ -135,6 +135,8 @@ class SyncerProcess:
             pass
         log.warning("the parent process has ended: stopping")
         self.stop()
+
+    # ------------------------------------------------------------ serving
 
     def serve_when_possible(self) -> int:
         """Serve the run. If the disk is full, wait until there is space."""
@@ -174,13 +176,14 @@ class SyncerProcess:
         if isinstance(service.error, Fenced):
             if not service.error.by_rollback:
                 return FENCED
+            # `atoll rollback` fences the syncer by writing to the log, but doesn't serve the run.
             del service  # free the old merger's memory before the next service starts
             return self._resume_after_rollback()
         if service.error is None:
             return STOPPED
         if is_temporary(service.error):
             return FAILED
-        site.report(Refused(str(service.error)))  # so that `atoll up` can show the reason
+        report(Refused(str(service.error)))  # to the supervisor, so that `atoll up` can show why
         return MISTAKE
 
     def _serve_once(self, options: SyncerOptions) -> SyncerService:
@@ -193,11 +196,24 @@ class SyncerProcess:
         self.options = replace(self.options, new=False)
         self.settings = self.settings.with_table("service", port=port)
         announce_ready(service, self.speaks_json)
-        site.tell_supervisor("joined")  # it uses the same events for a syncer as for a site
+        tell_supervisor("joined")  # for a syncer, this event means that it is serving
         self._wait_for_end(service)
         service.stop()
         self._service = None  # a standby may wait for days, and shouldn't keep a merger's state
         return service
+
+    def _resume_after_rollback(self) -> int:
+        """Take the run back once `atoll rollback` is done. If a standby takes it first, wait until
+        that syncer stops.
+        """
+        # The watch polls the run's log, and says when its current writer is gone.
+        watch = OwnerWatch(blobs_of(self.options.root, self.settings.name))
+        while (decision := watch.poll()).action != TAKE_OVER:
+            if decision.action == EXIT or self._stopping.wait(POLL_S):
+                return STOPPED
+        return self.serve(replace(self.options, after_entry=decision.entry))
+
+    # ------------------------------------------------------------ when a service should stop
 
     def _wait_for_end(self, service: SyncerService) -> None:
         """Wait until the service has to stop, or until the run is over and its learners are gone.
@@ -216,7 +232,7 @@ class SyncerProcess:
                     return
         while not service.has_ended:
             must_stop = service.wait(POLL_S)
-            if must_stop and not service.has_ended:
+            if must_stop and not service.has_ended:  # the run may have ended during the wait
                 return
         self._wait_for_sites_to_finish(service)
         # After a lost merger, `serve` starts a new service: learners may need the last versions.
@@ -226,7 +242,7 @@ class SyncerProcess:
     def _wait_for_sites_to_finish(self, service: SyncerService) -> None:
         """After the run's end, wait until the learners have left and reported their final loss."""
         log.info("the run is over; this syncer will exit when all sites have left")
-        while service.num_learners():  # a disconnected learner counts for up to `max_away_s`
+        while service.num_learners():  # a disconnected learner counts until it is timed out
             if service.wait(POLL_S):
                 break
         service.wait(self.linger_s)  # so that an open dashboard can show the end
@@ -235,16 +251,7 @@ class SyncerProcess:
             if service.wait(self.linger_s):
                 break
 
-    def _resume_after_rollback(self) -> int:
-        """Take the run back once `atoll rollback` is done. If a standby takes it first, wait until
-        that syncer stops.
-        """
-        # The watch polls the run's log, and says when its current writer is gone.
-        watch = OwnerWatch(blobs_of(self.options.root, self.settings.name))
-        while (decision := watch.poll()).action != TAKE_OVER:
-            if decision.action == EXIT or self._stopping.wait(POLL_S):
-                return STOPPED
-        return self.serve(replace(self.options, after_entry=decision.entry))
+    # ------------------------------------------------------------ standing by
 
     def stand_by(self) -> int:
         """Wait, and take over when the active syncer is gone. Returns the exit code."""
@@ -264,21 +271,22 @@ class SyncerProcess:
                 return STOPPED
             if decision.action == TAKE_OVER:
                 code = self._take_over(decision)
-                if code != FENCED:
+                if code is not None:
                     return code
+                print("this syncer is back on standby", file=sys.stderr)
             self._stopping.wait(POLL_S)
         return STOPPED
 
-    def _take_over(self, decision: StandbyDecision) -> int:
-        """Take over and serve. Returns FENCED if that fails, or another syncer takes over later."""
+    def _take_over(self, decision: StandbyDecision) -> int | None:
+        """Take over and serve. Returns the exit code, or None to go back on standby: if the
+        takeover fails, or another syncer takes over later.
+        """
         try:
             code = self.serve(replace(self.options, after_entry=decision.entry))
         except (Fenced, DiskFull, DiskFailed, BucketFailed) as error:
             log.warning("%s", error)
-            code = FENCED
-        if code == FENCED:
-            print("this syncer is back on standby", file=sys.stderr)
-        return code
+            return None
+        return None if code == FENCED else code
 
     def _check_address(self) -> None:
         """Check up front that this standby can listen, rather than failing during a takeover."""

@@ -77,7 +77,7 @@ def job_of(loader: DataLoader[Any], **facts: Any) -> Job:
 def own_order(loader: DataLoader[Any], seed: int) -> Iterator[None]:
     """As at a site without leases."""
     dealer = Process(RunProgress(), seed).dealer(Job())
-    dealer.share(loader)
+    dealer.set_main_loader(loader)
     yield
     dealer.remove()
 
@@ -103,7 +103,7 @@ def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int
             torch.manual_seed(site)
             process = Process(RunProgress(lease_items=size, leases=tuple(leases)), site)
             dealer = process.dealer(jobs[site])
-            dealer.share(loader)
+            dealer.set_main_loader(loader)
             for batch in epochs_of(loader):
                 if dealer.epoch == 2:
                     break
@@ -135,7 +135,7 @@ def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -
     orders = []
     for seat in range(2):
         loader = make(0)
-        Process(RunProgress(seat=seat), seat).dealer(job_of(loader)).share(loader)
+        Process(RunProgress(seat=seat), seat).dealer(job_of(loader)).set_main_loader(loader)
         orders.append([row for batch in islice(epochs_of(loader), len(loader)) for row in batch])
     assert sum(one == other for one, other in zip(*orders, strict=False)) < 20
     assert all(len(set(order)) > 0.7 * len(ROWS) for order in orders)
@@ -144,7 +144,7 @@ def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -
 def test_workers_only_prefetch_two_steps_of_leased_batches() -> None:
     loader = loader_of(batch_size=4, num_workers=1, prefetch_factor=256)
     dealer = Process(RunProgress(lease_items=16), 0).dealer(Job(job_of(loader_of()).data, 8, 10))
-    dealer.share(loader)
+    dealer.set_main_loader(loader)
     assert loader.prefetch_factor == 8
     dealer.remove()
     assert loader.prefetch_factor == 256
@@ -153,7 +153,7 @@ def test_workers_only_prefetch_two_steps_of_leased_batches() -> None:
 def test_script_keeps_its_random_numbers_and_gets_its_loader_back() -> None:
     loader = loader_of(batch_size=4)
     dealer = Process(RunProgress(seat=1), 1).dealer(job_of(loader))
-    dealer.share(loader)
+    dealer.set_main_loader(loader)
     epoch, before = iter(loader), (random.getstate(), torch.get_rng_state().tolist())
     assert next(epoch) != ROWS[:4] and len(loader) == 101
     assert before == (random.getstate(), torch.get_rng_state().tolist())
@@ -182,7 +182,7 @@ def test_processes_only_read_the_same_if_they_do_so_alone(make: Make, are_apart:
 
             loader = make(rank)
             process = Process(RunProgress(), 0, DataGroup(rank, 2), exchange)
-            process.dealer(job_of(loader, replicas=2)).share(loader)
+            process.dealer(job_of(loader, replicas=2)).set_main_loader(loader)
             firsts.append(next(iter(loader)))
     assert (firsts[0] != firsts[1]) == are_apart
 
@@ -204,7 +204,7 @@ def test_epoch_ends_with_the_runs_pass_after_a_whole_step_but_the_last_is_whole(
     process = Process(RunProgress(lease_items=16, **run_progress), 0)
     process.run_progress = process.run_progress._replace(leases=(Granted(1, 0, 16),))
     dealer = process.dealer(replace(job_of(loader, accumulation=4), epochs=3))
-    dealer.share(loader)
+    dealer.set_main_loader(loader)
     for _ in range(3):
         ends = []
         for number, _ in enumerate(loader, 1):
@@ -245,7 +245,7 @@ def test_restarted_loop_trains_what_its_seat_still_owes(num_workers: int) -> Non
         new_process()
         loader = loader_of(batch_size=8, shuffle=True, num_workers=num_workers)
         dealer = Process(run_progress, run_progress.seat).dealer(job_of(loader, ends_itself=True))
-        dealer.share(loader)
+        dealer.set_main_loader(loader)
         rows = []
         for batch in islice(loader, num_steps):
             rows += batch

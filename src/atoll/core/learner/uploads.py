@@ -13,7 +13,10 @@ one of the last two rows applies:
                                      *installed* (applied to the parameters)
 
 A `Holding` is the learner's state for one fragment. Its `ledger` lists the pseudo-gradients that
-are kept.
+are kept. They are numbered in order, and `merged_number` is the last that the syncer has merged.
+
+This code does no I/O. It adds effects (`fx`) to an outbox, the *driver* carries them out, and the
+results come back as events (`ev`). `msg` has the syncer's messages.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
-from atoll.core.ids import PseudoGradient
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner import last_cut
 from atoll.core.learner.state import NON_FINITE, LearnerState, Transfer
 from atoll.core.reasons import Reason
@@ -31,6 +34,8 @@ from atoll.core.settings import ProtocolSettings
 
 LATE_CODES = ("too_old", "stale")
 """Reason codes for work that arrived too late."""
+ALREADY_COUNTED = "counted"
+"""The reason code for a pseudo-gradient with work that the syncer has already merged or dropped."""
 
 
 class LearnerUploads:
@@ -55,7 +60,7 @@ class LearnerUploads:
 
     def order_uploads(self) -> None:
         """Start the queued uploads, except those that are pausing after a failure."""
-        if not self.state.linked:
+        if not self.state.linked:  # no connection to the syncer
             return
         for transfer in self.state.transfers:
             is_pausing = transfer.retry_at_s < NEVER  # until `LearnerFragments.tick` resets it
@@ -68,7 +73,7 @@ class LearnerUploads:
 
     def uploaded(self, event: ev.Uploaded) -> None:
         """The syncer has the bytes of a pseudo-gradient."""
-        if self.state.is_mine(event.id.learner, event.id.incarnation):
+        if self._is_current(event.id):
             self._end_transfer(event.id.number)
             # The syncer has accepted the values, so any streak of NaN uploads is over.
             self.state.num_non_finite = self.state.non_finite_step = 0
@@ -77,7 +82,7 @@ class LearnerUploads:
         """An upload failed. Retry later, unless the failure is final or the pseudo-gradient is
         obsolete.
         """
-        if not self.state.is_mine(event.id.learner, event.id.incarnation):
+        if not self._is_current(event.id):
             return
         transfer = self.state.transfer(event.id.number)
         if transfer is None:
@@ -99,19 +104,25 @@ class LearnerUploads:
                 self.state.transfers.append(Transfer(fate.fragment, fate.number))
             return
         if holding.is_merge_uninstalled and fate.number <= holding.merged_number:
-            return  # the pseudo-gradient was merged, and installing that version will settle it
+            # It, or a later one, is in a version that isn't installed yet. The install needs the
+            # merged pseudo-gradient, and then forgets the older ones too.
+            return
         self._drop(fate.fragment, fate.number, Reason(fate.code, fate.sentence))
 
     def _drop(self, fragment: int, number: int, reason: Reason) -> None:
-        """A pseudo-gradient won't be merged. Its work is open again, if the parameters have it."""
+        """Give up on a pseudo-gradient. Its work goes into the next one, unless an install has
+        overwritten it in the parameters.
+        """
         holding = self.state.holdings[fragment]
         if holding.install is not None and holding.install.merged_number == number:
-            return  # the pseudo-gradient was merged, and that version is about to be installed
+            return  # it was merged after all, and an install that is under way still needs it
         pseudo_gradient = holding.ledger.withdraw(number, reason.code)
         if pseudo_gradient is None:
             return
         self.forget(pseudo_gradient, reason)
-        if reason.code == "counted":  # an earlier pseudo-gradient with some of its work was merged
+        if reason.code == ALREADY_COUNTED:
+            # The rest of its work is unsent again. If the learner is leaving, there may be no next
+            # pseudo-gradient to carry it, so ask for a final one.
             last_cut.request(holding, self.state)
         # Late work that is still in the parameters goes into the next pseudo-gradient, so it needs
         # no message. If it is lost after all, the install that overwrites it says so.
@@ -123,13 +134,18 @@ class LearnerUploads:
                 f"{reason.sentence}",
             )
         if reason.code == NON_FINITE:
-            self.state.non_finite_step = self.state.non_finite_step or pseudo_gradient.at_step
+            if not self.state.non_finite_step:  # a streak of NaN uploads begins
+                self.state.non_finite_step = pseudo_gradient.at_step
             self.state.num_non_finite += 1
 
     def forget(self, pseudo_gradient: PseudoGradient, reason: Reason) -> None:
         """Stop uploading a pseudo-gradient, and have the driver discard its copy."""
         self._end_transfer(pseudo_gradient.id.number)
         self._out.add(fx.Forget(pseudo_gradient.id, pseudo_gradient.fragment, reason))
+
+    def _is_current(self, id: PseudoGradientId) -> bool:
+        """Whether the learner has made this pseudo-gradient since it last joined the run."""
+        return self.state.is_mine(id.learner, id.incarnation)
 
     def _end_transfer(self, number: int) -> None:
         self.state.transfers = [

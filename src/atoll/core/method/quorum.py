@@ -19,16 +19,16 @@ version.
    would close every round alone.
 3. K learners have answered, but with less than half of the tokens, and `longest_grace_s` has
    passed.
-4. The deadline has passed, and every learner has taken enough steps to be able to answer. With the
-   pseudo-gradients of K learners the round is merged. With fewer it is *abandoned*, and its
-   pseudo-gradients wait for the next round. Without a deadline, a learner that hangs could block
-   the fragment forever.
+4. The deadline has passed. With the pseudo-gradients of K learners the round is merged. With fewer
+   it is *abandoned*, and its pseudo-gradients wait for the next round. Without a deadline, a
+   learner that hangs could block the fragment forever.
 
 Late pseudo-gradients from earlier rounds are included in the merge, but can't close a round before
 its deadline. If they could, the learners that are on time for this round would miss it.
 
-`rounds.py` opens and closes rounds, and `timing.py` sets their time limits. Guests (untrusted
-learners) never count here.
+`rounds.py` opens and closes rounds. It chooses the learners to `wait_for`, and postpones the
+deadline while a learner `needs_more_steps`. `intake.py` keeps late pseudo-gradients out of
+`arrived`, and `timing.py` sets the time limits. Guests (untrusted learners) never count here.
 """
 
 from __future__ import annotations

@@ -217,7 +217,7 @@ class Site:
         if is_stream(loader):
             self._streams.share(loader, is_later_epoch=self._num_steps > 0)
         else:
-            self._dealer.share(loader)
+            self._dealer.set_main_loader(loader)
 
     def share_batches(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Return this site's part of a stream of batches. Use this instead of `share` if the stream
@@ -275,7 +275,7 @@ class Site:
         # Check that the inputs shrink when the site trains on a slice of each batch. That needs a
         # first step with whole batches to compare with, which only an unedited loop has.
         is_sliced = self._finds_loader and self._runtime.run_progress.part != WHOLE
-        self._division_check.stepped(shapes, is_sliced, self._dealer.num_prefetched)
+        self._division_check.stepped(shapes, is_sliced, self._dealer.num_drawn_early)
         self._dealer.slicer.stepped()
         received = self._inputs.received._replace(
             stream_position=seat.position if seat else 0, sliced=self._dealer.slicer.progress

@@ -3,11 +3,12 @@
 That is the case for sites that `atoll up` starts on the user's own machine. It serves two purposes:
 
 * The user gets a warning if two sites write the same result, such as `model.pt`.
-* A file such as `metrics.json` looks like a config. `atoll up` asks `is_result`, so that it doesn't
-  mistake a site's write for an edit by the user (`launcher/experiment.py`).
+* A file such as `metrics.json` looks like a config. `atoll up` asks `was_written_by_site`, so that
+  it doesn't mistake a site's write for an edit by the user (`launcher/experiment.py`).
 
 Both use *claims* (`claims.py`): marker files in a shared directory, named after the watched path.
-For the warning, the claim names the first writer. For `is_result`, its time is the last write.
+For the warning, the claim names the first writer. For `was_written_by_site`, its time is the last
+write.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def note_written_files() -> None:
             name = str(file)
             if name.endswith((".json", ".yaml", ".yml")):
                 with suppress(OSError):  # an error here would fail the script's own call
-                    claim_path(Path(name), claims).touch()  # `is_result` reads this time
+                    claim_path(Path(name), claims).touch()  # `was_written_by_site` reads this time
             if name.endswith(RESULTS):
                 warn_if_shared(name)
 
@@ -71,7 +72,7 @@ def warn_if_shared(file: str | os.PathLike[str]) -> None:
             log.warning(SHARED_FILE, owner, file)
 
 
-def is_result(path: Path, claims: Path) -> bool:
+def was_written_by_site(path: Path, claims: Path) -> bool:
     """Whether a site, rather than the user, was the last to write this file."""
     with suppress(OSError):
         return path.stat().st_mtime < claim_path(path, claims).stat().st_mtime + WRITE_S

@@ -9,7 +9,15 @@ track of which loaders are for training, and runs their samplers with seeds that
     own      every batch, shuffled with a seed of this site's own
 
 An *unedited loop* is a script without any call to Atoll, so the dealer has to find its training
-loaders. To *adopt* a loader is to begin providing its batches.
+loaders. To *adopt* a loader is to begin providing its batches. Only the *main* loader is leased or
+sliced, and any other is read in the site's own order. An unedited loop's loader is adopted:
+
+    at the first step   as the main loader, if it is passed to `follow`
+    at its next batch   as the new main loader, if it has the main loader's dataset (`trains_on`)
+    after a step        if the loop has read from it (`_adopt_new_loaders`). It becomes the main
+                        loader if that is no longer read, and no other loader is new
+
+A *stream* (a loader of an `IterableDataset`) has no sampler to replace, so it is left alone.
 """
 
 from __future__ import annotations
@@ -56,9 +64,11 @@ makes the model's inputs smaller."""
 class Dealer:
     """Provides a site's training batches.
 
-    Call `share` with the training loader, or `follow` for an unedited loop, whose loaders the
-    dealer has to find. Then call `stepped` after each step. The learner calls `remove` when it
-    closes.
+    Call `set_main_loader` with the training loader, or `follow` for an unedited loop. Then call
+    `stepped` after each step. The learner calls `remove` when it closes.
+
+    `job` describes the site's dataset and batches, and `assignment` says how the site is to read
+    them in this run. `learner.terms` are the run's settings.
     """
 
     def __init__(self, learner: LearnerRuntime, job: Job, assignment: Assignment) -> None:
@@ -79,19 +89,21 @@ class Dealer:
         different batches. None until the first training loader is known."""
         self._num_adopted = Counter[int]()
         """How many loaders of each length were adopted, so that each gets a different seed."""
-        self.num_prefetched = 0
+        self.num_drawn_early = 0
         """How many batches the loop may have drawn before `follow` was called."""
         self.slicer = Slicer(job, self._run_progress)
         """Cuts this site's slice out of each batch, for a "sliced" loader."""
+        # The sites share no epochs if the run file sets the length, or gives each its own data.
         has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
         self.epochs = Epochs(job, assignment, self._run_progress, has_own_epochs, learner.progress)
-        """Tracks the run's epochs, unless the site counts its own."""
+        """Decides where this site's epochs end, so that they can follow the whole run's."""
         self._undo = ExitStack()
         """Restores the loaders' `prefetch_factor`."""
         sampler_hook.install()
         sampler_hook.set_dealer(self)
 
     def _run_progress(self) -> RunProgress:
+        """The syncer's latest message to this site."""
         return self._learner.run_progress
 
     @property
@@ -105,9 +117,9 @@ class Dealer:
         state = None if self._main_loader is None else self._states.get(self._main_loader)
         return state.epoch if state else 0
 
-    def share(self, loader: DataLoader[Any]) -> None:
+    def set_main_loader(self, loader: DataLoader[Any]) -> None:
         """Make this the main training loader, and provide its batches from now on."""
-        self._main_loader = loader = inner_loader(loader)
+        self._main_loader = loader = inner_loader(loader)  # without accelerate's wrapper
         self.slicer.num_prefetched = num_prefetched(loader)
         if self._seed_index is None:
             self._seed_index = self._choose_seed_index(original_sampler(loader))
@@ -121,13 +133,13 @@ class Dealer:
         in_use = samplers_read()  # those that the loop has drawn from so far
         map_style = [watched for watched in in_use if not is_stream(watched.loader)]
         ahead = [num_prefetched(watched.loader) for watched in in_use]
-        self.num_prefetched = 1 + max(ahead, default=0)  # accelerate holds one more
+        self.num_drawn_early = 1 + max(ahead, default=0)  # accelerate holds one more
         self.slicer.num_whole_steps = WHOLE_STEPS
         self._seed_index = self._choose_seed_index(map_style[-1].original if map_style else ())
         # With several processes, only the first may have a loader. Then nothing is divided.
         do_all_have_loaders = all(self._learner.exchange(loader is not None))  # an all-gather
         if do_all_have_loaders and not is_stream(loader):
-            self.share(cast(DataLoader[Any], loader))
+            self.set_main_loader(cast(DataLoader[Any], loader))
 
     def stepped(self) -> None:
         """Call this after each step."""
@@ -145,7 +157,7 @@ class Dealer:
             for watched in samplers_read(since_s)
             if not (is_stream(watched.loader) or watched.is_exhausted)
         ]
-        new = [loader for loader in active if not self.knows(loader)]
+        new = [loader for loader in active if not self.has_adopted(loader)]
         is_main_active = any(loader is self._main_loader for loader in active)
         if self._main_loader is not None and not is_main_active and len(new) == 1:
             self._main_loader = new[0]  # it has replaced the main loader
@@ -159,7 +171,7 @@ class Dealer:
 
     # ------------------------------------------------------------ for the hook
 
-    def knows(self, loader: DataLoader[Any]) -> bool:
+    def has_adopted(self, loader: DataLoader[Any]) -> bool:
         """Whether the dealer provides this loader's training batches."""
         return loader in self._states
 
@@ -170,20 +182,25 @@ class Dealer:
             return False
         loader, main = watched.loader, self._main_loader
         has_main_dataset = main is not None and loader.dataset is main.dataset
-        if self._is_following and has_main_dataset and not self.knows(loader):
-            self.share(loader)  # a new loader for another epoch
-        return self.knows(loader)
+        if self._is_following and has_main_dataset and not self.has_adopted(loader):
+            self.set_main_loader(loader)  # a new loader for another epoch
+        return self.has_adopted(loader)
 
-    def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
-        """This site's remaining batches of an epoch, of which `first` have been drawn."""
+    def batches(self, watched: WatchedSampler, num_drawn: int) -> Iterator[Any]:
+        """This site's remaining batches of an epoch, of which `num_drawn` have been drawn."""
         state = self._states[watched.loader]
         if state.leases is not None:
-            return state.leased_epoch(first, self.epochs)
-        return self.slicer.epoch(state, first) if state.is_sliced else state.own_epoch(first)
+            return state.leased_epoch(num_drawn, self.epochs)
+        if state.is_sliced:
+            return self.slicer.epoch(state, num_drawn)
+        return state.own_epoch(num_drawn)
+
+    # ------------------------------------------------------------ adopting a loader
 
     def _adopt(self, loader: DataLoader[Any]) -> None:
         """Begin to provide a loader's batches, and request leases for them if the run has any."""
         learner, job, length = self._learner, self._job, length_of(loader)
+        # The samples that one of this loader's batches uses up, in all of the site's processes.
         batch_samples = replace(job.data, num_batches=length).samples_in_batch(job.replicas)
         self._num_adopted[length] += 1
         reading = self._assignment.reading if loader is self._main_loader else "own"
@@ -195,6 +212,7 @@ class Dealer:
         num_sites = learner.terms.protocol.M
         start = (seat * length // num_sites) % max(1, length)
         self._states[loader] = LoaderState(
+            # Two orders of the batches: the one that all sites share, and this site's own.
             common=SeededEpochs(sampler, f"{learner.run_seed}/{seed_index}"),
             own=SeededEpochs(
                 sampler, f"{learner.data_seed}/{seed_index}/{self._num_adopted[length]}"
@@ -215,9 +233,10 @@ class Dealer:
         if length_of(loader.dataset) != num_samples:
             return None
         self._limit_prefetching(loader)
+        # How many samples to lease in advance, so that the loader never runs out.
         reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
         leases = self._learner.shared_samples(num_samples, reserve)
-        return leases if leases.is_leased else None
+        return leases if leases.is_leased else None  # the run may not lease out this dataset
 
     def _limit_prefetching(self, loader: DataLoader[Any]) -> None:
         """Lower the loader's `prefetch_factor`. A prefetched batch is already leased to this site,
@@ -240,14 +259,15 @@ class Dealer:
         different batches. Those processes get different numbers.
         """
         learner = self._learner
-        if learner.data_group.num_groups == 1:
+        if learner.data_group.num_groups == 1:  # all of the site's processes read the same batches
             return 0
         # Compare the sampler's first two batches, drawn with the run's seed and with the script's.
         seeded = SeededEpochs(sampler, str(learner.run_seed))
         with_run_seed = repr(list(seeded.between(epoch=0, first=0, stop=2)))
         with_own_seed = repr(list(islice(sampler, 2)))
-        of_all = learner.exchange([with_run_seed, with_own_seed])
+        of_all_processes = learner.exchange([with_run_seed, with_own_seed])  # an all-gather
         # Among the processes that would get the same batches from the run's seed, each takes the
         # index of the first one that also gets the same batches from the script's seed.
-        colliding = [own for common, own in of_all if common == with_run_seed]
+        # A `DistributedSampler` gives each process other batches, so there the index is always 0.
+        colliding = [own for common, own in of_all_processes if common == with_run_seed]
         return colliding.index(with_own_seed)

@@ -36,14 +36,14 @@ _END = object()
 class DealerProtocol(Protocol):
     """The methods of `dealing.Dealer` that the hook calls."""
 
-    def knows(self, loader: DataLoader[Any]) -> bool:
+    def has_adopted(self, loader: DataLoader[Any]) -> bool:
         """Whether the dealer provides this loader's training batches."""
 
     def trains_on(self, watched: WatchedSampler) -> bool:
         """Whether the batch that this sampler is about to yield is for training."""
 
-    def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
-        """This site's remaining batches of an epoch, of which `first` have been drawn."""
+    def batches(self, watched: WatchedSampler, num_drawn: int) -> Iterator[Any]:
+        """This site's remaining batches of an epoch, of which `num_drawn` have been drawn."""
 
 
 @dataclass
@@ -138,7 +138,7 @@ def install() -> None:
 
     def index_sampler(loader: DataLoader[Any]) -> Any:
         sampler = original.__get__(loader)
-        is_dealt = _state.dealer is not None and _state.dealer.knows(loader)
+        is_dealt = _state.dealer is not None and _state.dealer.has_adopted(loader)
         if is_dealt or _state.watches_all():
             return WatchedSampler(loader, sampler)
         return sampler

@@ -63,7 +63,7 @@ class ModelAccess:
         sides = {device: side_stream(device) for device in numels}
         self._side_streams = {device: side for device, side in sides.items() if side is not None}
         """For each GPU, a side stream, whose copies overlap with training."""
-        self.side = self._side_streams.get(self.device)
+        self.side_stream = self._side_streams.get(self.device)
         """The stream on which other threads use the buffers; None without a GPU."""
         self.dtypes = {name: tensor.dtype for name, tensor in weights.items()}
         self.num_held = numels.total()

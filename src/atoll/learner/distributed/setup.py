@@ -63,7 +63,7 @@ def operations_for(
         own_bytes=sum(model.pool.own_bytes),
         buffer_bytes=model.pool.buffer_bytes,
         num_held=model.num_held,
-        has_gpu=model.side is not None,
+        has_gpu=model.side_stream is not None,
         codec="int4",
     )
     machines = _needs_by_machine(ranks, needs)
@@ -72,7 +72,7 @@ def operations_for(
     backup = ModelBackup(model, ranks)
 
     def allocate() -> None:
-        model.pool.allocate(model.device, model.side)
+        model.pool.allocate(model.device, model.side_stream)
         backup.allocate()
 
     ranks.agreed(allocate)

@@ -77,7 +77,7 @@ class _GuessedSite(Site):
             self.watch(model)
         self._dealer.follow(models, loader)
         # These steps' batches were drawn before joining, so they are the same at every site.
-        self._inputs.prefetched_steps = 1 + self._dealer.num_prefetched
+        self._inputs.prefetched_steps = 1 + self._dealer.num_drawn_early
         atexit.register(self._warn_if_crashed)
 
     def _warn_if_crashed(self) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from atoll.common.observe.dashboard import SiteOutput, saved
+from atoll.common.observe.dashboard import SiteOutput, standalone_html
 from atoll.launcher.config.ports import free_port
 from common.observe.dashboard.made_up import history_of
 from syncer.client import Client, Merger, begun, settings_of, until
@@ -113,7 +113,9 @@ def test_a_saved_run_opens_without_a_syncer(
 ) -> None:
     file = tmp_path / "run.html"
     outputs = {"island-0": SiteOutput("python train.py", HOSTILE)}
-    file.write_text(saved(history_of(tmp_path, num_islands, 400), outputs), encoding="utf-8")
+    file.write_text(
+        standalone_html(history_of(tmp_path, num_islands, 400), outputs), encoding="utf-8"
+    )
     dashboard.get(file.as_uri())
     assert text(dashboard, "#state").lower() == "healthy"
     point = "const m = document.getElementById('moment'); m.value = arguments[0];"
@@ -140,7 +142,7 @@ def test_charts_go_on_after_the_count_of_steps_has_fallen(tmp_path: Path, dashbo
     past, file = history_of(tmp_path, 3, 400), tmp_path / "run.html"
     for index in range(len(past.points) * 3 // 4, len(past.points)):
         past.points[index] = past.points[index]._replace(steps=past.points[index].steps // 2)
-    file.write_text(saved(past, {}), encoding="utf-8")
+    file.write_text(standalone_html(past, {}), encoding="utf-8")
     dashboard.get(file.as_uri())
     point = "const m = document.getElementById('moment'); m.value = arguments[0];"
     shown = []

@@ -6,7 +6,7 @@ import json
 import re
 from pathlib import Path
 
-from atoll.common.observe.dashboard import document, saved
+from atoll.common.observe.dashboard import document, standalone_html
 from common.observe.dashboard.made_up import history_of
 
 
@@ -22,7 +22,7 @@ def test_text_of_a_learner_cannot_break_a_saved_dashboard(tmp_path: Path) -> Non
     past = history_of(tmp_path, 1, 2)
     hostile = "</script><script>alert(1)</script><!--"
     past.status["learners"]["island-0"]["process"] = hostile
-    html = saved(past)
+    html = standalone_html(past)
     assert hostile not in html
     inside = re.search(r'id="saved">(.*?)</script>', html, re.DOTALL)
     assert inside is not None

@@ -1,8 +1,8 @@
 """A run's web dashboard: a single HTML document with its scripts and styles inlined.
 
 `document` combines `dashboard.html`, `dashboard.css`, `dashboard.js` and the chart library uPlot.
-The syncer serves the result, which then requests the run's data (`past.py`). `saved` embeds the
-data instead, for `atoll watch --save` and `atoll down`.
+The syncer serves the result, which then requests the run's data (`past.py`). `standalone_html`
+embeds the data instead, for `atoll watch --save` and `atoll down`.
 
 The Content-Security-Policy allows only these scripts, and requests to the dashboard's own server.
 """
@@ -57,7 +57,9 @@ def document() -> Document:
     return Document(html, f"{policy}; frame-ancestors 'none'")
 
 
-def saved(past: Past, outputs: Mapping[str, SiteOutput] | None = None, best: str = "") -> str:
+def standalone_html(
+    past: Past, outputs: Mapping[str, SiteOutput] | None = None, best: str = ""
+) -> str:
     """The dashboard with a run's data embedded, as HTML that needs no syncer and no network.
 
     `outputs` has each site's output by name, and `best` says where the run's best checkpoint is.
