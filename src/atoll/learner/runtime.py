@@ -106,7 +106,7 @@ class LearnerRuntime(LearnerFacts):
         self.notice = LeaveSignal()
         """`notice.is_given` says whether a signal has told this process to leave."""
         self.is_closed = False
-        self.is_in_block = False
+        self.is_in_with_block = False
         """Whether the script uses a `with` block, and so can continue after its loop."""
         self.has_read_assignment = False
         """Whether the script has read `Learner.assignment`. If not, its loop can't follow it."""

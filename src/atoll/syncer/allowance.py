@@ -30,7 +30,7 @@ LONGEST_WAIT_S = 5.0
 """Requests that would wait longer are refused, so that they don't pile up."""
 CHEAP_S = 0.004
 """The price of a message, or of a tile. With tiles of 4 MB, that allows 8 Gbit/s."""
-BYTE_S = 5e-7
+PRICE_PER_BYTE_S = 5e-7
 """The price per byte of a message, which is also recorded on disk. It exceeds `CHEAP_S` for
 messages of more than 8 kB.
 """

@@ -47,13 +47,15 @@ class Link(ABC):
 
     @abstractmethod
     def close(self, code: int, reason: str) -> None:
-        """Send the queued messages, then close with this reason. This leads to `Reception.gone`."""
+        """Send the queued messages, then close with this reason. This leads to a call of
+        `Reception.link_ended`.
+        """
 
 
 class LinkBook(dict[tuple[str, str], Link]):
     """The control connections, keyed by learner and process."""
 
-    def greet(self, link: Link, report: LearnerReport, members: Callable[[], list[str]]) -> None:
+    def register(self, link: Link, report: LearnerReport, members: Callable[[], list[str]]) -> None:
         """Register a link when its first message arrives. `members` lists the learner names in use.
 
         Raises Refusal if the invite has reached its limit on learners, or if a later message on the

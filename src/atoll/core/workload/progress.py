@@ -4,9 +4,9 @@ The syncer calls `update` after every event. Merges lag a round or two behind th
 slow steps that is a large part of a run, so the run's end and the learning-rate schedule can't wait
 for them. Progress therefore has three parts. An example with two sites, and a length of 100 steps:
 
-    merged                                        60    `RunView.merged_length`
-    trained, and expected to be merged       19 + 18    `Life.unmerged_work`
-    the step that each site is taking now      1 + 1    also in `Life.unmerged_work`
+    merged                                        60
+    trained, and expected to be merged       19 + 18    these two rows are
+    the step that each site is taking now      1 + 1    the *unmerged work*
 
 The next report makes it 100, and the sites are told to stop. Each finishes its step, so exactly 100
 steps are trained. `method/ending.py` then merges the rest.
@@ -15,16 +15,18 @@ Unmerged work only counts while it is likely to reach the model (`method/unmerge
 dies, progress falls, and the other sites make up for the lost work.
 
 Amounts of work are in the unit of the run's length: usually samples, or else tokens (`length.py`).
-Progress has four measures, because it has four consumers:
+The work that the run has to do is *due*. If sites have their own data, each dataset may be due a
+part of it. The rest is the *pool*, which any site may train. `update` takes four steps:
 
-    measure                  unit     is                                 used for
-    state.trained_work       work     all three parts above              the input of `ledger.count`
-    count.trained            work     that, less work that isn't due     stopping the sites
-    state.fraction_trained   0 to 1   that, as a fraction of the run     learning rate schedules
-    fraction_to_show         0 to 1   that, less the steps under way     progress bars
+1. Add up the three parts above.
+2. Compare that with what is due. The result is a `Count`: `count.whole.due` is the run's length,
+   and `count.trained` is the work without any surplus, such as an extra epoch over one dataset.
+3. Turn that into a fraction of the run, which learning-rate schedules follow.
+4. Decide whether the run is trained, and which sites have to stop before that.
 
-The two fractions include what an earlier run or a checkpoint has trained (`Length.skipped`), so
-they continue where they were.
+Progress bars use `fraction_to_show` instead, which leaves out the steps that are under way. Both
+fractions include what an earlier run or a checkpoint has trained (`state.length.skipped`), so they
+continue where they were.
 """
 
 from __future__ import annotations
@@ -49,8 +51,10 @@ def set_unmerged(
     """
     work_per_amount = state.step_work_of(member) if run.unit == "steps" else 1
     work = run.mean_over_fragments([amount * work_per_amount for amount in amounts])
-    life = state.life_of(member)
-    unmerged = life.counted_fraction * work  # expect as much to count as in its last merge
+    life = state.life_of(member)  # the workload's record of this site, since it last joined
+    # A merge may count only a fraction of a site's work, if its non-IID data is too far ahead of
+    # the others'. Expect the same fraction as in its last merge.
+    unmerged = life.counted_fraction * work
     state.unmerged_work += unmerged - life.unmerged_work
     life.unmerged_work = unmerged
 
@@ -61,30 +65,33 @@ def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
     state.trained_work = run.mean_over_fragments(merged_by_fragment)
     if state.view.has_enough_sites(settings):  # otherwise there are too few sites to merge anything
         state.trained_work += state.unmerged_work
-    count = ledger.count(state, settings, run)
+
+    count = ledger.count(state, settings, run)  # reads `state.trained_work`
     state.fraction_trained = fraction_of_run(count.trained, count, state, run)
     state.due_work = count.whole.due
 
     if state.length.loops_end_the_run(run):
-        # The scripts run to their own end, so no count can end the run.
+        # The sites' scripts decide how many steps they take, so no count can end the run.
         state.is_trained = False
         state.resting = loop_orders.resting_sites(state, settings, run)
     elif late_data.is_second_half_reserved(state, settings, run):
-        # A late site's data may be non-IID. The others wait, so that it can still get its share.
+        # Half of the run is trained, but a late site's data may yet turn out to be non-IID. The
+        # sites whose data has been seen wait, so that the late one can still get its share.
         state.is_trained = False
         state.resting = late_data.sites_with_known_data(state, settings, run)
     else:
         state.is_trained = count.is_trained
-        state.resting = [] if count.is_trained else _trained_sites(state, count)
+        state.resting = [] if count.is_trained else _sites_without_work(state, count)
 
 
-def _trained_sites(state: WorkloadState, count: Count) -> list[str]:
+def _sites_without_work(state: WorkloadState, count: Count) -> list[str]:
     """The sites that have nothing left to train, while other sites' datasets aren't done."""
-    if not count.is_pool_trained:  # the pool is the work that any site may do
+    if not count.is_pool_trained:  # every site can still work on the pool
         return []
     unfinished = [dataset for dataset in count.datasets if not dataset.is_trained]
+    # A seat is a site's number in the run. A dataset lists the seats that read it.
     needed_seats = {number for dataset in unfinished for number in dataset.seats}
-    seats = sorted(state.seats.taken.items())  # a seat is a site's number in the run
+    seats = sorted(state.seats.taken.items())  # `seat.site` is empty if the seat was vacated
     return [seat.site for number, seat in seats if seat.site and number not in needed_seats]
 
 
@@ -105,14 +112,16 @@ def fraction_to_show(state: WorkloadState, run: RunSettings, count: Count) -> fl
     """The progress that users see, from 0 to 1. It leaves out the steps that are under way."""
     skipped = state.length.skipped(run)
     length = count.whole.due + count.unseen_due  # with the data of sites that have yet to join
-    if not length:  # it isn't known yet
+    if not length:  # it isn't known yet, so only show what an earlier run has trained
         return run.share_skipped
     if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
-    # If every loop was restarted, the run lasts until the furthest one ends, whatever is merged.
-    furthest = loop_lengths.furthest_fraction_done(state) if state.loops.have_begun_again else None
-    if furthest is not None:
-        return furthest
+    if state.loops.have_begun_again:
+        # The scripts decide when the run ends, and all of them were restarted from their first
+        # step. The run lasts until the furthest one ends, whatever is merged.
+        furthest = loop_lengths.furthest_fraction_done(state)
+        if furthest is not None:
+            return furthest
     finished = max(count.merged, count.trained - _work_under_way(state, run))
     return min(1.0, (skipped + finished) / (skipped + length))
 
@@ -125,7 +134,7 @@ def _work_under_way(state: WorkloadState, run: RunSettings) -> float:
     return math.fsum(
         state.life_of(member).counted_fraction
         * member.report.steps_ahead
-        * step_worth(state, run, member)
+        * length_per_step(state, run, member)
         for member in state.view.roster.everybody()
         if state.life_of(member).unmerged_work
     )
@@ -134,10 +143,10 @@ def _work_under_way(state: WorkloadState, run: RunSettings) -> float:
 def step_share(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
     """The fraction of the whole run that one step of this site does."""
     length = state.length.skipped(run) + state.due_work
-    return min(1.0, step_worth(state, run, member) / max(1, length))
+    return min(1.0, length_per_step(state, run, member) / max(1, length))
 
 
-def step_worth(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
+def length_per_step(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
     """How much one step of this site counts, in the unit of the run's length."""
     if run.unit == "steps":
         return state.step_work_of(member)

@@ -168,7 +168,7 @@ class JobWorkload:
             return
         loop_steps.note_report(state, self.run, member)
         if report.step_s:
-            site.timed_work += num_steps * progress.step_worth(state, self.run, member)
+            site.timed_work += num_steps * progress.length_per_step(state, self.run, member)
             site.timed_duration_s += num_steps * report.step_s
         if "loss" in report.metrics:
             site.losses.add(report.metrics["loss"])

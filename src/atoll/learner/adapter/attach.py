@@ -4,6 +4,9 @@ A torch hook detects each optimizer step, so gradient accumulation and steps ski
 need no special handling. Another hook counts the tokens that go through the model. Tokens from a
 skipped step count towards the next one. The loop doesn't check whether the run is over, so the
 optimizer's hook ends it with an exception, `TrainingOver`.
+
+Most of the work is done by `Site`, which the adapters for trainers use too. `attach` makes the
+calls that such an adapter would make.
 """
 
 from __future__ import annotations
@@ -28,11 +31,11 @@ from atoll.learner.learner import Learner
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 
-LAST_LINE = (
+SCRIPT_EXITS = (
     "the run is over, so the script exits here. To run the code after the loop too, use "
     "`with atoll.attach(...):`"
 )
-NOT_DIVIDED = (
+ACCUMULATION_IGNORED = (
     "this site has to step after every {} batches, and not {}, but the loop hasn't asked: write "
     "`with atoll.attach(...) as learner:`, and use learner.assignment.accumulation in the loop"
 )
@@ -80,25 +83,29 @@ def attach(
     site = _AttachedSite(invite, name, options)
     data = Data() if loader is None else data_of(loader)
     job = Job(data, accumulation=accumulation, steps=steps, epochs=epochs, training=training)
-    is_described = job != Job()  # otherwise there is nothing to divide
-    if is_described:
-        site.assign(job)
+    has_job = job != Job()  # if the caller has described nothing, there is nothing to divide
+    if has_job:
+        site.assign(job)  # sets `site.assignment`, this site's part of the job
     learner = site.join(model, optimizer, steps_done=steps_done, tokenizer=tokenizer)
     runtime = site.runtime
     if loader is not None:
-        site.share(loader)
-    is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called
-    for module in list(model.children()) if is_list else [model]:
+        site.share(loader)  # from now on, it yields only this site's samples
+    # Count the tokens in each forward pass. A container is never called, only its modules are.
+    is_container = isinstance(model, nn.ModuleList | nn.ModuleDict)
+    called_modules = list(model.children()) if is_container else [model]
+    for module in called_modules:
         site.watch(module)
-    is_divided = is_described and site.assignment.accumulation < accumulation
+    is_accumulation_lowered = has_job and site.assignment.accumulation < accumulation
 
     @short_traceback
     def report_step() -> None:
-        if is_divided and not runtime.has_read_assignment:
-            raise JoinError(NOT_DIVIDED.format(site.assignment.accumulation, accumulation))
-        if not site.step():
-            if not runtime.is_in_block:
-                log.warning(LAST_LINE)
+        # A loop that has never read `learner.assignment` must still be using its own accumulation.
+        if is_accumulation_lowered and not runtime.has_read_assignment:
+            raise JoinError(ACCUMULATION_IGNORED.format(site.assignment.accumulation, accumulation))
+        may_continue = site.step()
+        if not may_continue:
+            if not runtime.is_in_with_block:  # the block would catch the exception
+                log.warning(SCRIPT_EXITS)
             raise TrainingOver
 
     after_each_step(runtime, report_step)
@@ -106,7 +113,7 @@ def attach(
 
 
 class _AttachedSite(Site):
-    """The `Site` behind `attach`."""
+    """A `Site` that gives `attach` the learner's internals, and never exits the process itself."""
 
     @property
     def runtime(self) -> LearnerRuntime:
@@ -114,4 +121,6 @@ class _AttachedSite(Site):
         return self._runtime
 
     def _leave_if_told(self) -> None:
-        """Don't exit the process: the script's code after the `with` block decides what to save."""
+        """Do nothing. Here `Site` exits a supervised process that is told to stop before the run's
+        end. With `attach`, the script's code after the `with` block decides what to save.
+        """

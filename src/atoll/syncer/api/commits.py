@@ -204,7 +204,7 @@ class CommitHandler:
         if checked.codecs - {claimed_codec}:
             # It must use the codec it claims: fewer bits are judged more leniently.
             defect = "malformed"
-        self._reception.note_pass(pseudo_gradient.id.learner, pass_)
+        self._reception.update_guest_status(pseudo_gradient.id.learner, pass_)
         # The core answers `Refuse` if it doesn't take the upload, and `Discard` if it won't be
         # merged. The driver has already dropped a discarded one.
         # A duplicate counts as a success: the learner may have missed our first response.

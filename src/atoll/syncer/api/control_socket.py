@@ -139,7 +139,7 @@ class ControlSocket:
         try:
             why = await self._read(link, request)
         finally:
-            self._control_thread.ask(self._reception.gone, link, why)  # report the disconnection
+            self._control_thread.ask(self._reception.link_ended, link, why)
             # Send what is queued, but don't wait long for a learner that doesn't read.
             with suppress(TimeoutError, ConnectionError):
                 link.close(GOING_AWAY, why)
@@ -179,7 +179,7 @@ class ControlSocket:
             if link.is_closed:
                 return link.why
             try:
-                await self._reception.hear(link, frame.data, rate_limit)
+                await self._reception.receive(link, frame.data, rate_limit)
             except WireError as error:
                 return self._refuse(link, error.code, error.sentence)
             first_message_by_s = None

@@ -66,7 +66,7 @@ class _LetterLink(Link):
         """Close the link, and tell `Reception` that it has ended."""
         if not self.is_closed:
             self.why = reason  # this makes `is_closed` true
-            self._reception.driver.context.control.ask(self._reception.gone, self, reason)
+            self._reception.driver.context.control.ask(self._reception.link_ended, self, reason)
 
 
 def _lacks_ticket(asked: Asked) -> bool:
@@ -191,7 +191,7 @@ class LetterSender:
         # Handling a message costs time, which is charged to the allowance if the pass has one.
         account = TimeAccount() if allowance is None else allowance.messages
         try:
-            await reception.hear(self._link, letter.frame, account)
+            await reception.receive(self._link, letter.frame, account)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
 
