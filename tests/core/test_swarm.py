@@ -106,12 +106,12 @@ def admit_everything(patch: pytest.MonkeyPatch) -> None:
 
 def ledger_off_by_one(patch: pytest.MonkeyPatch) -> None:
     """Lose a token of every dropped interval."""
-    drop = ledger.FragmentLedger._drop
+    drop = ledger.FragmentLedger._count_dropped
 
     def short(self: ledger.FragmentLedger, code: str, tokens: int) -> None:
         drop(self, code, max(0, tokens - 1))
 
-    patch.setattr(ledger.FragmentLedger, "_drop", short)
+    patch.setattr(ledger.FragmentLedger, "_count_dropped", short)
 
 
 def publish_before_durable(patch: pytest.MonkeyPatch) -> None:

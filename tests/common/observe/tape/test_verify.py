@@ -198,8 +198,10 @@ def test_a_second_syncer_of_the_same_epoch_is_found(storm: Path, tmp_path: Path)
 def test_a_ledger_that_loses_a_token_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    drop = FragmentLedger._drop
-    monkeypatch.setattr(FragmentLedger, "_drop", lambda s, code, n: drop(s, code, max(0, n - 1)))
+    drop = FragmentLedger._count_dropped
+    monkeypatch.setattr(
+        FragmentLedger, "_count_dropped", lambda s, code, n: drop(s, code, max(0, n - 1))
+    )
     monkeypatch.setattr("atoll.simulator.world.check_learner", lambda _: [])
     stormy_run(tmp_path, seed=22, receipt="overwrite")
     report = verify(tmp_path)
