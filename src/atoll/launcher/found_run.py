@@ -91,6 +91,10 @@ class FoundRun:
         if not (has_found_part or self.failed_places or self.folder.invite.exists()):
             raise self._not_found_error()
 
+    def refresh(self) -> None:
+        """Poll the places that `atoll up` has recorded, and no others. See `find`."""
+        self.find(named_places=[])
+
     def _forget_silent_dropped_places(self) -> set[str]:
         """Forget and return the places that don't answer, and that the user has dropped.
 

@@ -3,13 +3,17 @@
 There are two sources: the syncer's status, and the *places* (machines or clusters) where `atoll up`
 has started the syncer and the sites. The places tell us what is running even if the syncer doesn't
 answer. `RunMonitor` polls both, and `overview_of` sums a run up in one line.
+
+A `FoundRun` polls the places, and holds the state of each *part* (the syncer or a site). A
+`Watcher` polls the syncer, at the address in the run's *invite*. If the run is in a *store* (a
+bucket or shared folder), the watcher reads the status that the syncer saves there instead.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -32,6 +36,7 @@ from atoll.launcher.timeouts import POLL_S
 PLACES_POLL_S = 15.0
 """How often the places are polled while a site is missing or the syncer doesn't answer."""
 REPEAT_UP = "repeat `atoll up`"
+"""How the advice in a run's health tells the user to start parts again."""
 
 
 class RunMonitor:
@@ -40,6 +45,7 @@ class RunMonitor:
     def __init__(self, run: FoundRun, stack: ExitStack) -> None:
         self.run = run
         self._stack = stack
+        """Closes the tunnels and deletes the downloaded files when monitoring ends."""
         self.watcher = Watcher(invite_at(run.folder.root))
         self._connected_to = ""
         """The place and run ID of the syncer that `watcher` polls. They change if the syncer moves.
@@ -48,11 +54,15 @@ class RunMonitor:
         self._places_polled_s = time.monotonic()
 
     def poll(self) -> Poll:
-        """Poll the syncer, and correct the run's health (`health.py`). This may take seconds."""
+        """Poll the syncer, and add what the places know to its status. This may take seconds.
+
+        The health may then say that missing sites are starting, or be "unknown" if the syncer of an
+        unfinished run doesn't answer.
+        """
         poll = self._ask_syncer()
         needs_explanation = not poll.answers or poll.status.get("missing")
         if needs_explanation and time.monotonic() > self._places_polled_s + PLACES_POLL_S:
-            self.run.find([])
+            self.run.refresh()
             self._places_polled_s = time.monotonic()
         states = self.run.states()
         if poll.answers or poll.status.get("phase") == ENDED:
@@ -68,23 +78,28 @@ class RunMonitor:
         syncer = run.states().get(SYNCER)
         try:
             has_new_tunnel = self._connect(syncer)
-            tunnel_wait_s = 2 * CONNECT_S if has_new_tunnel else 0
             if not self._connected_to:
-                return Poll({}, run.failed_places.get(place, "its syncer isn't there"))
-            if syncer and not syncer.is_active and self.watcher.blobs is None:
+                return Poll({}, why=run.failed_places.get(place, "its syncer isn't there"))
+            if syncer and not syncer.is_active and not self._can_read_saved_status:
                 read_saved_status(self.watcher, run.places[place], self._stack)
             poll = self.watcher.poll()
             # A new SSH tunnel takes a moment to open.
+            tunnel_wait_s = 2 * CONNECT_S if has_new_tunnel else 0
             while not poll.answers and poll.silent_s < tunnel_wait_s:
                 time.sleep(POLL_S)
                 poll = self.watcher.poll()
         except (EngineError, RefusedHereError) as error:
-            return Poll({}, str(error))
+            return Poll({}, why=str(error))
         if has_new_tunnel and not poll.answers:
             # The syncer may have exited since its place was polled, as it does at a run's end.
-            run.find([])
-            return self._ask_syncer()
+            run.refresh()
+            return self._ask_syncer()  # this only repeats again if the syncer has moved meanwhile
         return poll
+
+    @property
+    def _can_read_saved_status(self) -> bool:
+        """Whether `watcher` has access to the syncer's files, or to a downloaded copy."""
+        return self.watcher.blobs is not None
 
     def _connect(self, syncer: PartState | None) -> bool:
         """Point `watcher` at the syncer's current place, unless it is connected there already.
@@ -99,13 +114,14 @@ class RunMonitor:
         self.watcher = self._stack.enter_context(run.open_watcher(invite_at(run.folder.root)))
         self._connected_to = target
         runs_remotely = syncer is not None and syncer.is_active and run.syncer_place != HERE
-        return runs_remotely and not self.watcher.blobs  # with `blobs`, it reads the run's files
+        return runs_remotely and not self._can_read_saved_status
 
 
 @contextmanager
 def monitoring(folder: RunFolder) -> Iterator[RunMonitor]:
     """Yield a monitor for the run in `folder`, and close its connections afterwards."""
-    with found_run(invite_at(folder.root).run, folder, [], "") as run, ExitStack() as stack:
+    name = invite_at(folder.root).run
+    with found_run(name, folder, named_places=[], store="") as run, ExitStack() as stack:
         yield RunMonitor(run, stack)
 
 
@@ -127,7 +143,7 @@ class Overview:
 
 def overview_of(folder: RunFolder) -> Overview:
     """Poll the run in `folder` once, and sum it up."""
-    if not folder.places_file.exists():
+    if not folder.places_file.exists():  # `atoll up` writes that file
         return _overview_of_manual_run(folder)
     with monitoring(folder) as monitor:
         status, run = monitor.poll().status, monitor.run
@@ -140,12 +156,15 @@ def overview_of(folder: RunFolder) -> Overview:
 
 def _overview_of_manual_run(folder: RunFolder) -> Overview:
     """Sum up a run that wasn't started by `atoll up`. Only its syncer knows its sites."""
-    invite, blobs = invite_at(folder.root), folder.blobs()
-    poll = Poll({}, "another run's syncer has its address")
-    with suppress(RefusedHereError):
-        poll = Watcher(invite, blobs).poll()
-    status = poll.status or load_history(blobs).status
+    invite, saved_files = invite_at(folder.root), folder.blobs()
+    try:
+        poll = Watcher(invite, saved_files).poll()
+    except RefusedHereError:
+        poll = Poll({}, why="another run's syncer has its address")
+    status = poll.status or load_history(saved_files).status
     learners = status.get("learners", {})
     running = [SYNCER, *(name for name in learners if learners[name]["connected"])]
     state = status["health"]["state"] if poll.status else "off"
-    return Overview(invite.run, folder.root, state, status, running if poll.answers else [], {})
+    if not poll.answers:  # an old status doesn't show what is running now
+        running = []
+    return Overview(invite.run, folder.root, state, status, running, unreachable={})

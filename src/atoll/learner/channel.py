@@ -78,7 +78,7 @@ class Channel:
     """Why the learner stopped. None while it is running."""
     failed: bool = False
     """Whether `over` is an error, rather than a normal end."""
-    cause: BaseException | None = None
+    crash: BaseException | None = None
     """The exception that crashed the driver."""
     trouble: str = ""
     """Why the syncer can't be reached or joined right now. Empty if all is well."""
@@ -107,22 +107,22 @@ class Channel:
 
     def die(self, cause: BaseException) -> None:
         """Record that the driver crashed. The training thread raises the error at its next step."""
-        self.cause = cause
+        self.crash = cause
         self.wake.set()
 
     def why_not_joined(self) -> str:
         """Why joining failed; empty if it didn't, or if the run was already over."""
         if self.joined or (self.over is not None and not self.failed):
             return ""
-        if self.cause is not None:
-            return f"{type(self.cause).__name__}: {self.cause}"
+        if self.crash is not None:
+            return f"{type(self.crash).__name__}: {self.crash}"
         late = "the run's parameters didn't arrive in time"
         return str(self.over or self.trouble or late)
 
     def raise_if_crashed(self) -> None:
         """Raise DriverDiedError if `die` was called."""
-        if self.cause is not None:
+        if self.crash is not None:
             raise DriverDiedError(
                 "one of Atoll's threads crashed, so no more work can be merged: "
-                f"{type(self.cause).__name__}: {self.cause}"
-            ) from self.cause
+                f"{type(self.crash).__name__}: {self.crash}"
+            ) from self.crash

@@ -234,9 +234,9 @@ def _enter(learner: LearnerRuntime, channel: Channel, run: AgreedRun, limit_s: f
     why = learner.enter_run(limit_s)
     if not why:
         return
-    if channel.cause is not None:  # one of Atoll's threads has crashed
-        retryable = is_temporary(channel.cause)
-        raise join_error(run.name, run.endpoint, why, retryable) from channel.cause
+    if channel.crash is not None:  # one of Atoll's threads has crashed
+        retryable = is_temporary(channel.crash)
+        raise join_error(run.name, run.endpoint, why, retryable) from channel.crash
     if channel.over is not None and channel.over.code == SUSPENDED and site.is_supervised():
         site.go_home(channel.over)  # exits, and tells the supervisor not to restart this site
     timed_out = channel.over is None  # otherwise the syncer has refused this site

@@ -56,7 +56,7 @@ class Leaving:
         if not channel.progress.has_begun:
             log.info("%s: waiting until the initial weights are saved (Ctrl-C to skip)", self._name)
         unreachable_s = 0.0  # counted in polls, so that all processes give up together
-        while not (channel.progress.has_begun or channel.over or channel.cause):
+        while not (channel.progress.has_begun or channel.over or channel.crash):
             must_leave = processes.must_leave(self._notice.is_given)
             if must_leave or unreachable_s > INITIAL_MODEL_OUTAGE_S:
                 return

@@ -191,7 +191,7 @@ class LearnerRuntime(LearnerFacts):
         the final model if the run has ended.
         """
         channel = self._channel
-        is_driver_running = channel.cause is None and channel.over is None
+        is_driver_running = channel.crash is None and channel.over is None
         if is_driver_running:
             return not self.is_closed and not self._processes.must_leave(self.notice.is_given)
         self._handle_stopped_driver()

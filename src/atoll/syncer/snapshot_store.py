@@ -2,7 +2,7 @@
 
 A snapshot is the run's state after one log entry; `snapshots.py` decides when to take it. For each
 fragment of the model it has a `Chain`, which lists the fragment's files: a full copy, and one
-increment for each merge since.
+increment for each merge since. *Folding* adds the increments up into a new full copy.
 
 Each snapshot also lists the snapshots to keep, with a `Kept` record for each, and all others are
 deleted. `Retention` chooses them: the newest, and for `atoll rollback` the first after each
@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 
 from msgspec import Struct
@@ -22,7 +23,8 @@ from rich.filesize import decimal
 
 from atoll.common.store import DiskFull, StoreError
 from atoll.common.store.folder import FolderBlobs
-from atoll.common.store.log.retention import beyond_share, make_room, remove_unneeded
+from atoll.common.store.log.chain import Chain
+from atoll.common.store.log.retention import excess_milestones, make_room, remove_unneeded
 from atoll.common.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import OpenRun
@@ -53,7 +55,7 @@ class CapturedRun(Struct, frozen=True):
     spent_budget: int
     """How much of the run's budget is merged."""
     trouble: str = ""
-    """Why a fragment couldn't be folded; empty if there was no problem."""
+    """Why a fragment couldn't be folded; empty if there was no problem. Only for `snapshots.py`."""
 
 
 class SnapshotStore:
@@ -73,7 +75,9 @@ class SnapshotStore:
     @property
     def budget_at_newest(self) -> int:
         """How much of the budget was merged at the newest snapshot."""
-        return 0 if self.newest is None else self.newest.kept[-1].spent
+        if self.newest is None:
+            return 0
+        return self.newest.kept[-1].spent  # a snapshot's last record is its own
 
     def write(self, capture: CapturedRun) -> None:
         """Write a snapshot, and delete the files that it makes unnecessary. Raises StoreError."""
@@ -102,11 +106,12 @@ class SnapshotStore:
         ]
         # A trainer may write its new checkpoint before it deletes the old one. So the disk only
         # counts as short if it was at the last snapshot too.
-        free_bytes = max(recent.free_bytes for recent in [*older_records[-1:], own])
+        free_bytes = own.free_bytes
+        if older_records:
+            free_bytes = max(older_records[-1].free_bytes, free_bytes)
         # If the milestones take too much of the disk, some lose their label and become ordinary.
-        for given_up in beyond_share(
-            self._blobs, older_records, capture.snapshot.chains, free_bytes
-        ):
+        excess = excess_milestones(self._blobs, older_records, capture.snapshot.chains, free_bytes)
+        for given_up in excess:
             self._warn(SNAPSHOT_DELETED.format(given_up.milestone))
             older_records[older_records.index(given_up)] = replace(given_up, milestone="")
         return replace(capture.snapshot, kept=self.retention.kept([*older_records, own]))
@@ -116,7 +121,7 @@ class SnapshotStore:
         snapshot = capture.snapshot
         chains = snapshot.chains
         milestone = self.retention.milestone(self.budget_at_newest, capture.spent_budget)
-        num_bytes = sum(stored.num_bytes for chain in chains.values() for stored in chain.needed)
+        # It is *full* if it has a full copy of the model that isn't just the last snapshot's.
         has_new_files = chains != (self.newest.chains if self.newest else {})
         is_full = has_new_files and all(chain.num_unfolded == 0 for chain in chains.values())
         return Kept(
@@ -125,7 +130,7 @@ class SnapshotStore:
             spent=capture.spent_budget,
             milestone=milestone,
             written_s=time.time(),
-            num_bytes=num_bytes,
+            num_bytes=_model_bytes(chains.values()),
             is_full=is_full,
             free_bytes=self.free_bytes(),
         )
@@ -151,12 +156,16 @@ class SnapshotStore:
             return
         folder = self._blobs.root
         needed_bytes = MIN_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
-        chains = run.parameters.chains.values()
         free_bytes = self.free_bytes()
-        own_bytes = sum(stored.num_bytes for chain in chains for stored in chain.needed)
+        own_bytes = _model_bytes(run.parameters.chains.values())
         if 2 * needed_bytes > free_bytes + own_bytes:
             self._warn(LOW_DISK_SPACE.format(decimal(needed_bytes), folder, decimal(free_bytes)))
 
     def _warn(self, text: str) -> None:
         log.warning("%s", text)
         self.disk_warnings.append(text)
+
+
+def _model_bytes(chains: Iterable[Chain]) -> int:
+    """The size of the files that make up the model: the full copies, and the increments since."""
+    return sum(stored.num_bytes for chain in chains for stored in chain.needed)

@@ -66,6 +66,8 @@ class LearnerFragments:
         """Whether a correctly working syncer could have sent this news about a fragment."""
         if self.state.holding(news.fragment) is None or news.version < 0 or news.call < 0:
             return False
+        # The news says that this learner's pseudo-gradient `merged_number` is in version
+        # `merged_in`. `next_number` is the number that its next pseudo-gradient will get.
         if news.merged_number >= self.state.next_number or news.merged_in > news.version:
             return False  # that pseudo-gradient or version doesn't exist yet
         # tau is the steps from a call to the install, and H the steps between two merges.
@@ -122,9 +124,9 @@ class LearnerFragments:
             return False  # its cuts have to wait for version 0, which it may be sending itself
         for holding in self.state.holdings:
             if self._cuts.can_cut(holding) or last_cut.must_wait(holding, self.state):
-                return False
+                return False  # it has a cut to take, now or later
             if last_cut.may_be_refused(holding, self.state):
-                return False
+                return False  # an earlier pseudo-gradient may still be merged instead of the last
         return not self.state.transfers and not self._cuts.num_ordered()
 
     def start_over(self) -> None:
@@ -135,10 +137,10 @@ class LearnerFragments:
     def end(self, reason: Reason) -> None:
         """Cancel everything that is ordered or being sent."""
         for holding in self.state.holdings:
-            if holding.cut is not None or holding.install is not None:
+            if holding.cut is not None or holding.install is not None:  # the loop has an order
                 holding.cut = holding.install = None
                 self._out.add(fx.Withdraw(holding.number, reason))
-            for pseudo_gradient in holding.ledger.outstanding:
+            for pseudo_gradient in holding.ledger.outstanding:  # those in flight
                 self.uploads.forget(pseudo_gradient, reason)
 
     # ------------------------------------------------------------ retries
@@ -149,7 +151,7 @@ class LearnerFragments:
         return min([*uploads_at_s, *(holding.fetch_retry_at_s for holding in self.state.holdings)])
 
     def tick(self) -> None:
-        """Allow the retries whose pause is over."""
+        """Allow the retries whose pause is over. A `retry_at_s` of `NEVER` means no pause."""
         for holding in self.state.holdings:
             if holding.fetch_retry_at_s <= self.state.now_s:
                 holding.fetch_retry_at_s = NEVER

@@ -9,7 +9,7 @@ is merged as soon as no site *owes* it work, which means that all trained steps 
      1 s   a reports that it has finished its last step, and is asked for the first fragments
     30 s   b reports the same, and is asked too
     32 s   all work for fragment 0 has arrived and is merged. The next fragment is called
-    70 s   every fragment is `final`, and the run ends
+    70 s   every fragment has had its last merge (it is `final`), and the run ends
 
 **Only a few fragments are called at a time.** Otherwise the syncer would need memory for every
 site's whole model.
@@ -82,7 +82,7 @@ def _deadline_s(
 ) -> float:
     """The time at which the run stops waiting for this learner's work; 0 if it doesn't wait."""
     if member.name in state.guests or not unmerged.is_getting_through(state, member):
-        return 0.0
+        return 0.0  # it isn't trusted, its link is too slow, or its uploads are stuck
     if member.state == AWAY:
         # If the site went away before the run began to end, the others have made up for its work.
         went_away_while_ending = member.gone_since_s >= state.finishing_s
@@ -90,15 +90,16 @@ def _deadline_s(
     patience_s = unmerged.hang_timeout_s(settings, run, member)
     # The forward passes of an evaluation extend the deadline, unless the user has stopped the run.
     is_urgent = state.stop is not None and state.stop.cause == "stopped"
-    active_s = member.stepped_s if is_urgent else max(member.stepped_s, member.alive_s)
+    stepped_at_s, other_activity_at_s = member.stepped_s, member.alive_s
+    active_at_s = stepped_at_s if is_urgent else max(stepped_at_s, other_activity_at_s)
     if not member.has_stopped:  # it is still in its last step
-        return active_s + patience_s
+        return active_at_s + patience_s
     # It has stopped, and is uploading. Count from the oldest call that it hasn't answered, or a
     # stuck site would delay each fragment anew.
     unanswered = [
         other for other in state.fragments if other.in_last_round and _owes(other, member)
     ]
-    since_s = max(active_s, min(other.last_call_s for other in unanswered))
+    since_s = max(active_at_s, min(other.last_call_s for other in unanswered))
     return since_s + patience_s + _transfer_time_s(run, member)
 
 
@@ -108,6 +109,7 @@ def _transfer_time_s(run: RunSettings, member: Member) -> float:
     round_trip_s = member.call_to_arrival_s + member.report.fetch_s  # one upload and one download
     by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * round_trip_s
     # Cap the estimate from the link's speed, in case that speed is close to 0.
-    longest_s = run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_timeout_s
+    max_stall_s = run.patience_s  # after this long without progress, a site is stopped anyway
+    longest_s = max_stall_s + FRAGMENTS_AT_ONCE * run.fragment_timeout_s
     by_link_speed_s = min(measurements.last_transfers_s(member, run), longest_s)
     return max(by_round_trips_s, by_link_speed_s)

@@ -11,8 +11,12 @@ With batches of 32 samples:
 
 A pseudo-gradient with steps 21 to 40 then earns (25 - 10) * 32 = 480 samples (`credit_for`).
 
-Each line of that table is a `Reached`, in the site's `Life.reached`. `Life.batch_slice.size` is
-the fraction of each batch that the site has now.
+Each line of that table is a `Reached`, in the list `Life.reached`. A `Life` is what the run knows
+about a site since it last joined, and its `batch_slice.size` is the fraction of each batch that the
+site has now.
+
+Sites that slice their batches all draw the same order of samples. A *position* is a number of
+samples into that order, including the other sites' slices. Reports without slices have position 0.
 """
 
 from __future__ import annotations
@@ -25,9 +29,7 @@ from atoll.core.method.interface import MemberView
 from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings
 from atoll.core.workload import slices
-from atoll.core.workload.loop_lengths import (
-    planned_work,
-)
+from atoll.core.workload.loop_lengths import planned_work
 from atoll.core.workload.loops import kind_of
 from atoll.core.workload.seats import LoopEnd, Seat
 from atoll.core.workload.state import Life, Reached, WorkloadState
@@ -37,11 +39,12 @@ from atoll.core.workload.tolerance import ENOUGH
 def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> None:
     """Remember how far a loop had come at the reported step, for when that step is merged."""
     if not state.length.loops_end_the_run(run):
-        return
-    number, sliced = state.sites[member.name].seat, member.report.received.sliced
+        return  # the run ends its sites' loops, and counts their steps as they are merged
+    seat_number = state.sites[member.name].seat
+    sliced = member.report.received.sliced  # the loop's own count of its progress on slices
     slices.note_current_slice(state, member, is_sliced=kind_of(state, run) == "sliced")
     if sliced is None:  # it trains on whole batches
-        reached = Reached(member.step, whole_steps=member.step, seat=number, position=0)
+        reached = Reached(member.step, whole_steps=member.step, seat=seat_number, position=0)
     else:
         reached = Reached(member.step, sliced.whole_steps, sliced.seat, sliced.position)
     life = state.life_of(member)
@@ -49,37 +52,45 @@ def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> N
         whole_steps = reached.whole_steps - member.step * life.batch_slice.size
         life.reached.append(Reached(step=0, whole_steps=whole_steps, seat=reached.seat, position=0))
     life.reached.append(reached)
-    # Drop the entries for steps that no future pseudo-gradient can contain.
-    settled = min(member.report.origins, default=0)  # merged or dropped in every fragment
-    while len(life.reached) > 2 and life.reached[1].step <= settled:
+    # Drop the entries for steps that no future pseudo-gradient can contain. `origins` has, for each
+    # fragment of the model, the step up to which the site's work is merged or dropped.
+    settled_step = min(member.report.origins, default=0)
+    while len(life.reached) > 2 and life.reached[1].step <= settled_step:
         del life.reached[0]
 
 
 def restore_position(life: Life, step: int, credit: Credit) -> None:
-    """Restore how far a loop had come at a step from a logged merge, because reports aren't
-    logged.
+    """After a syncer restart, restore an entry of `life.reached` from a logged merge's credit.
+
+    The reports themselves aren't logged.
     """
-    if credit.position:
+    if credit.position:  # only a loop on slices has one
         insort(life.reached, Reached(step, credit.whole_steps, credit.seat, credit.position))
 
 
 def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient) -> Credit:
-    """How much of the run's length a pseudo-gradient's steps do, if that length isn't in tokens."""
+    """The work that a merged pseudo-gradient earns its seat. Not for a run measured in tokens."""
     step_work = state.length.step_work_of(state.plan_of(member))  # of a step on whole batches
-    number = state.sites[member.name].seat
+    seat_number = state.sites[member.name].seat
     life = state.life_of(member)
     if not life.reached:  # it isn't a plain loop, or hasn't reported yet
-        return Credit(number, merged.steps * step_work * life.batch_slice.size)
+        return Credit(seat_number, work=merged.steps * step_work * life.batch_slice.size)
     first = _reached_at(life, merged.at_step - merged.steps)
     last = _reached_at(life, merged.at_step)
     whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
-    return Credit(last.seat, whole_steps * step_work, last.position, last.whole_steps)
+    return Credit(
+        seat=last.seat,
+        work=whole_steps * step_work,
+        position=last.position,
+        whole_steps=last.whole_steps,
+    )
 
 
 def _reached_at(life: Life, step: int) -> Reached:
     """How far a loop had come at `step`, estimated from the nearest reports.
 
-    The step's own report may have been lost, or may arrive after the pseudo-gradient.
+    The step's own report may have been lost, or may arrive after the pseudo-gradient. Only
+    `whole_steps` is estimated. The other fields are those of the report that it is estimated from.
     """
     before = next((each for each in reversed(life.reached) if each.step <= step), None)
     after = next((each for each in life.reached if each.step > step), None)
@@ -93,22 +104,34 @@ def _reached_at(life: Life, step: int) -> Reached:
 def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
     """Describe the end of a site's loop, whose process has taken `steps` steps.
 
-    `is_confirmed` means that its command has succeeded, so no error has caused this end.
+    `is_confirmed` means that its command has succeeded, so no error has caused this end. The end is
+    *early* if the loop took a different number of steps than its config says.
     """
-    seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
-    plan = state.sites[name].plan or Plan()
-    # An unedited loop joins at its first update. That update is left out, but its batch is read.
+    site = state.sites[name]
+    seat = state.seats.of(name) or Seat()
+    plan = site.plan or Plan()
+    # A script without calls to Atoll joins during its first optimizer step. `steps` leaves that
+    # step out, but the loop has used a batch for it.
     own_steps = steps + 1
-    # A loop that has resumed from a checkpoint has fewer steps than its seat. Accept either.
-    lengths = plan.job.total_steps, seat.plan.job.total_steps
+    # If a loop has resumed from a checkpoint, its own plan only has the remaining steps, while its
+    # seat's plan keeps the full length. Accept either. A length of 0 is unknown.
+    full_steps = seat.plan.job.total_steps
+    lengths = plan.job.total_steps, full_steps
     is_early = not any(_is_about(own_steps, length) for length in lengths if length)
+
+    # The seat's work in all, including that of its earlier loops.
     work = seat.work_before_loop + own_steps * state.length.step_work_of(plan)
-    if own_steps < seat.plan.job.total_steps:  # it may have resumed, and repeated some steps
+    if own_steps < full_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
-    # The position is the sample at which sliced loops end, in the order that all sites share.
-    if seat.runs_to_own_end:  # trust its reports: a step may have more batches than Atoll knows
-        position = max(round(work), slices.position_of(state, number))
-    else:  # a late loop's position is no guide: it may have skipped batches, or changed its seat
+
+    # The position at which the loop has ended. `work` counts whole batches, so it is an estimate.
+    if seat.runs_to_own_end:
+        # The run has let this loop take all its steps. Its reported position may be further,
+        # because a step may have more batches than Atoll knows.
+        position = max(round(work), slices.position_of(state, site.seat))
+    else:
+        # This loop only had to train what its seat still owed. Its reported position is no guide:
+        # it may have skipped batches, or changed its seat.
         position = round(work) if is_early else planned_work(state, seat)
     return LoopEnd(work, position, is_early, is_confirmed)
 

@@ -143,7 +143,7 @@ class OneProcess:
 
     @property
     def _has_driver_crashed(self) -> bool:
-        return self.channel.cause is not None
+        return self.channel.crash is not None
 
     def _wait_and_cross(self, report: StepReport, left_s: float) -> None:
         """Wait briefly for the driver. Then cross a boundary, if any operations are ready."""

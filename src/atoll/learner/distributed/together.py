@@ -13,9 +13,14 @@ them too.
 
 When no steps are being taken, the processes keep crossing boundaries, in one of two ways:
 
-    wait, rest     each process tests a condition, which has to give the same answer in all of them
-    cross_until    only the first process tests it, and tells the others with `RankStatus.stop`.
-                   Joining, leaving and the final install use this: they depend on the driver
+    wait, idle_until   each process tests a condition, which has to give the same answer in all
+    cross_until        only the first process tests it, and tells the others with `RankStatus.stop`.
+                       Joining, leaving and the final install use this: they depend on the driver
+
+A `Channel` holds the driver's news, such as the run's progress, or why the learner has stopped
+(`over`). The driver only exists in the first process, so its news travels with the statuses:
+
+    driver -> `_local_channel` -> `_own_status` -> all processes -> `_apply_statuses` -> `channel`
 """
 
 from __future__ import annotations
@@ -67,7 +72,11 @@ class Together:
     def __init__(
         self, ranks: Ranks, operations: Operations, channel: Channel, driver: LearnerDriver | None
     ):
-        self.ranks, self.operations, self.driver = ranks, operations, driver
+        self.ranks = ranks
+        """Gathers the statuses of all processes, in the background."""
+        self.operations = operations
+        """This process's pending cuts and installs."""
+        self.driver = driver
         self._local_channel = channel
         """In the first process, the driver's channel. In every process, it records crashed
         threads.
@@ -114,8 +123,8 @@ class Together:
             self.driver.tell(event)
 
     def must_leave(self, was_told: bool) -> bool:
-        """Whether the loop has to end. This ignores `was_told` and uses the gathered statuses, so
-        that all processes' loops end after the same step.
+        """Whether the loop has to end. `was_told` says that this process was told to leave. It is
+        ignored in favor of the gathered statuses, so that all loops end after the same step.
         """
         return self.leaves_within_s < math.inf
 
@@ -151,9 +160,10 @@ class Together:
         while True:
             stop = self.driver is not None and should_stop(self.driver)
             self.cross_boundary(report, is_closing=is_closing, stop=stop)
-            if self.channel.cause is not None:  # a thread has crashed, in some process
+            if self.channel.crash is not None:  # a thread has crashed, in some process
                 return
-            # The first process may have asked to stop an earlier call, before it began to close.
+            # Compare `is_closing` to ignore a `stop` that was meant for an earlier call of this
+            # method, before the first process's loop ended.
             first = self._statuses[0] if self._statuses else None
             if first is not None and first.stop and first.is_closing == is_closing:
                 return
@@ -181,8 +191,8 @@ class Together:
         """
 
         def should_stop(driver: LearnerDriver) -> bool:
-            last_progress_s = driver.moved_s()
-            is_stalled = time.monotonic() > last_progress_s + limit_s
+            last_progress_at_s = driver.moved_s()
+            is_stalled = time.monotonic() > last_progress_at_s + limit_s
             return driver.channel.joined or driver.channel.over is not None or is_stalled
 
         self._lifeline.start()
@@ -190,7 +200,10 @@ class Together:
         return self.channel.why_not_joined()
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
-        """Send the remaining work once every process has ended its loop."""
+        """Send the remaining work once every process has ended its loop.
+
+        `leave` is the request for the driver. It gets the shortest time limit of any process.
+        """
         limit_s = leave.limit_s
         until_s = math.inf  # until the driver has been asked to leave
 
@@ -210,7 +223,7 @@ class Together:
         # While the run goes on, another process may never end its loop, so don't wait long for it.
         # After the run's end, every loop has ended. A late process is then saving, and gets time.
         if self.channel.over is None:
-            self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)
+            self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)  # the timeout of a gather
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
         self.cross_until(report, should_stop, is_closing=True)
 
@@ -254,7 +267,7 @@ class Together:
         channel.progress = _PROGRESS.decode(first.progress.rstrip(b"\0"))  # padded to a fixed size
         for rank, status in enumerate(statuses):
             if status.end == CRASHED:
-                channel.cause = channel.cause or LinkError(f"in process {rank}: {status.text}")
+                channel.crash = channel.crash or LinkError(f"in process {rank}: {status.text}")
         # `text` is why the syncer is unreachable while running, and later why the learner ended.
         if first.end == RUNNING:
             channel.trouble = first.text
@@ -271,10 +284,10 @@ class Together:
         """What this process tells the others. `_apply_statuses` reads it at the next boundary."""
         num_ready = self._num_done + len(self.operations.ready)
         own = self._local_channel
-        cause, over = own.cause, own.over
+        crash, over = own.crash, own.over
         end, code, text = RUNNING, "", own.trouble
-        if cause is not None:
-            end, text = CRASHED, f"{type(cause).__name__}: {cause}"
+        if crash is not None:
+            end, text = CRASHED, f"{type(crash).__name__}: {crash}"
         elif over is not None:
             end = FAILED if own.failed else ENDED
             code, text = over.code, over.sentence

@@ -13,7 +13,7 @@ from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.log.chain import ALL, Chain, Stored, version_name
 from atoll.common.store.log.entries import Decided
 from atoll.common.store.log.reader import read_run
-from atoll.common.store.log.retention import Retention, beyond_share, make_room
+from atoll.common.store.log.retention import Retention, excess_milestones, make_room
 from atoll.common.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.common.store.log.writer import begin_run, take_over
 from common.store.log.test_disk import snapshot_of
@@ -41,7 +41,7 @@ def test_on_a_short_disk_undone_snapshots_go_first_and_then_the_oldest(
     for entry in (1, 2, 3):
         full = Stored(version_name(0, entry, 1, entry, ALL), "", ("",), 0, 1000, 0.0)
         write_snapshot(blobs, Snapshot(entry, "", 1, (), {}, None, {}, {0: Chain(full)}, b"", ()))
-    assert [one.entry for one in beyond_share(blobs, kept, {}, free_bytes)] == given_up
+    assert [one.entry for one in excess_milestones(blobs, kept, {}, free_bytes)] == given_up
 
 
 def test_long_run_keeps_few_files_but_all_facts(tmp_path: Path) -> None:

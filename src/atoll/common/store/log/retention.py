@@ -85,7 +85,7 @@ class Retention:
         return f"{now / self.num_permanent:.0%}" if now > before else ""
 
 
-def beyond_share(
+def excess_milestones(
     blobs: Blobs, kept: Sequence[Kept], chains: Mapping[int, Chain], free_bytes: int
 ) -> list[Kept]:
     """The permanent snapshots to delete because they take too much disk space.
