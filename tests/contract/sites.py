@@ -392,7 +392,7 @@ class Site(LearnerNode):
         self.spec = replace(self.spec, step_s=self._num_samples * self.machine.sample_s)
         super()._time_step()
 
-    def _leases_held(self) -> tuple[int, int]:
+    def _current_lease_and_num_wanted(self) -> tuple[int, int]:
         rows = self.loader.rows if self.loader else None
         return (rows.reader.lease, rows.num_ahead) if rows else (0, 0)
 

@@ -26,7 +26,7 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.frames import decode, encode
 from atoll.common.protocol.invite import Invite, invite_to
 from atoll.common.protocol.passes import new_secret, presented
-from atoll.common.store.log.chain import place_of, tile_digest
+from atoll.common.store.log.chain import fragment_and_version_of, tile_digest
 from atoll.core.messages import FragmentNews, LearnerReport, News, RunProgress
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings
@@ -342,7 +342,7 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
                 chain = syncer.chains[int(last)].chain.for_reader(int(query["base"][0]))
                 self._json(200, msgspec.to_builtins(chain))
             else:
-                self._file(syncer.chains[place_of(path)[0]].get(path), cut)
+                self._file(syncer.chains[fragment_and_version_of(path)[0]].get(path), cut)
 
         def _layout(self, method: str, body: bytes) -> None:
             if method == "PUT":

@@ -121,7 +121,7 @@ class LaunchCore:
         fresh_parts = [name for name in known.parts if self._place_of(name) in observation.states]
         if self.stage == "syncer":
             return [*actions, *self._await_syncer(observation, SYNCER in fresh_parts)]
-        if known.was_stopped:  # by the syncer, at the run's start
+        if known.was_stopped_at_start:  # by the syncer
             why = known.explain_once(known.status.get("stopped_problem", ""), "the run")
             message = f"the run is stopped: {why or known.status['stopped_why']}"
             return [Fail(name="", why=message)]  # no name: the error is about the whole run

@@ -1,8 +1,8 @@
 """What `atoll up` knows about its run: the parts, their last known states, and the run's status.
 
-A *part* is the syncer or a site, and its *place* (`on` in the run file) is the machine or cluster
-where it runs. `preparation.py` adds the parts, and `core.py` records each poll. There are two
-sources of information:
+A *part* is the syncer or a site, and its *place* is the machine or cluster where it runs (`on` in
+its table in the run file: `part.table.on`). `preparation.py` adds the parts, and `core.py` records
+each poll. There are two sources of information:
 
 * Each place reports a `PartState` for its parts. Its `phase` is "waiting" (queued), "running",
   "over" (exited with 0), "failed" or "stopped", and it `is_active` in the first two. Its `node` is
@@ -44,11 +44,12 @@ class KnownRun:
     is_new: bool = True
     """Whether this command creates the run."""
     repeat: str = REPEAT
-    """The phrase that tells the user how to run `atoll up` again."""
+    """The phrase that tells the user how to run `atoll up` again, such as "repeat this command"."""
     states: dict[str, PartState] = field(default_factory=dict)
     """The last known state of each part."""
     status: Status = field(default_factory=Status)
-    """The syncer's last known status, with its health corrected (`health.py`)."""
+    """The syncer's last known status, with what only the launcher knows added to its health, such
+    as that the syncer no longer answers (`health.py`)."""
     started: list[str] = field(default_factory=list)
     """The names of the parts that this command has started."""
     _failing_since_s: dict[str, float] = field(default_factory=dict)
@@ -71,8 +72,11 @@ class KnownRun:
         return self.status.get("phase") == SUSPENDED
 
     @property
-    def was_stopped(self) -> bool:
-        """Whether the syncer has stopped the run at its start, and a started part has failed."""
+    def was_stopped_at_start(self) -> bool:
+        """Whether the syncer has stopped the run at its start, and a started part has failed.
+
+        The syncer then tells the sites to exit, and gives its reason in "stopped_why".
+        """
         has_failed = any(self.state_of(name).phase == "failed" for name in self.started)
         return has_failed and bool(self.status.get("stopped_why"))
 
@@ -96,10 +100,11 @@ class KnownRun:
     @property
     def reachable_states(self) -> dict[str, PartState]:
         """The state of each part whose place answered its last poll."""
-        names = (
-            name for name, part in self.parts.items() if part.table.on not in self._failing_since_s
-        )
-        return {name: self.state_of(name) for name in names}
+        return {
+            name: self.state_of(name)
+            for name, part in self.parts.items()
+            if part.table.on not in self._failing_since_s
+        }
 
     def state_of(self, name: str) -> PartState:
         """The last known state of a part."""
@@ -115,12 +120,15 @@ class KnownRun:
         The syncer may have been down when the site tried to report it.
         """
         state = self.state_of(name)
-        has_finished = not state.is_active and state.node.finished_steps is not None
-        return has_finished and self.status_lacks("finished", name)
+        has_loop_ended = state.node.finished_steps is not None
+        return not state.is_active and has_loop_ended and self.status_lacks("finished", name)
 
     def status_lacks(self, key: Literal["finished", "given_up"], name: str) -> bool:
-        """Whether the run is still going, and the status has a list `key` without this site."""
-        has_status = "epoch" in self.status
+        """Whether the syncer doesn't list this site as `key`, although the run is still going.
+
+        False if that can't be told, because the syncer hasn't reported the list.
+        """
+        has_status = "epoch" in self.status  # a key that every status from a syncer has
         is_run_going = has_status and not (self.has_ended or self.is_suspended)
         return is_run_going and key in self.status and name not in self.status[key]
 
@@ -135,7 +143,7 @@ class KnownRun:
         if problem in self._first_site_with:
             return f"see the problem of {self._first_site_with[problem]} above"
         self._first_site_with[problem] = name
-        return explain(problem, Audience("up", self.repeat))
+        return explain(problem, Audience("up", repeat=self.repeat))  # worded for `atoll up`
 
     # ------------------------------------------------------------ recording what has happened
 

@@ -73,7 +73,7 @@ class Rollback:
         request, folder = self._request, self._folder
         has_earlier_model = request.earlier_model is not None or bool(folder.earlier_ids)
         # If the syncer itself has stopped the sites at the start, its merges aren't worth keeping.
-        has_model = has_earlier_model or (may_have_merged and not self._known.was_stopped)
+        has_model = has_earlier_model or (may_have_merged and not self._known.was_stopped_at_start)
         # A run exists once its invite file is written. The start may have failed before that.
         was_created_now = self._known.is_new and folder.invite.exists()
         if not was_created_now:

@@ -126,7 +126,7 @@ class Launch:
             except EngineError:
                 # A start can still fail this late: the syncer has stopped the run at its
                 # beginning, and a part that we started has failed.
-                if self.known.was_stopped:
+                if self.known.was_stopped_at_start:
                     with self.folder.locked():
                         yield from self._roll_back()
                 raise

@@ -14,6 +14,7 @@ There is no real model. `world.payload` stands in for it, and is told of each st
 
 A site with several processes acts on everything one step later than a site with one. Its processes
 have to agree on orders, token counts and stopping, and they do so during the following step.
+So after step 5, such a site reports the tokens of steps 1 to 4 (`_agreed_tokens`).
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class LearnerNode(LearnerProcess):
         self.has_stopped = False
         """Whether the loop takes no more steps. It still carries out orders."""
         self._has_agreed_to_stop = False
-        """With several processes: whether the current step is the last."""
+        """Whether `_must_stop` was true when the previous step ended."""
         self._has_idle_boundary_scheduled = False
         self._agreed_tokens = 0
         """The token count that all of the site's processes know. It can lag a step behind `tokens`.
@@ -144,7 +145,7 @@ class LearnerNode(LearnerProcess):
                 self.queued.append(effect)
                 if self._is_one_process:  # several processes do this at a boundary
                     self._assign_buffers(MAX_BUFFERS)
-            case fx.Withdraw():
+            case fx.Withdraw():  # the core cancels its orders for a fragment
                 self.queued = [order for order in self.queued if order.fragment != effect.fragment]
                 self.cuts.pop(effect.fragment, None)
                 self.installs.pop(effect.fragment, None)
@@ -176,7 +177,8 @@ class LearnerNode(LearnerProcess):
     @property
     def _must_stop(self) -> bool:
         """Whether the syncer has told the loop to stop, or the run has ended."""
-        return self.core.state.run.must_stop or bool(self.core.state.ended_why)
+        state = self.core.state
+        return state.run.must_stop or bool(state.ended_why)
 
     @property
     def _is_idle(self) -> bool:
@@ -199,6 +201,7 @@ class LearnerNode(LearnerProcess):
         is_last_step = self._must_stop if self._is_one_process else self._has_agreed_to_stop
         self._has_agreed_to_stop = self._must_stop
         self._boundary(has_stepped=True)
+        # The site may be set up to evaluate regularly: every so many steps, for so many seconds.
         pause_s = sum(for_s for every, for_s in self.spec.pauses if self.step % every == 0)
         if is_last_step:
             self.has_stopped = True
@@ -219,14 +222,15 @@ class LearnerNode(LearnerProcess):
     def _schedule_idle_boundary(self) -> None:
         """Schedule a boundary, so that an idle loop carries out its pending orders."""
 
-        def cross() -> None:
+        def run_boundary() -> None:
             self._has_idle_boundary_scheduled = False
             if self._is_idle and self.core.state.phase != OVER:
                 self._boundary()
 
         if not self._has_idle_boundary_scheduled:
             self._has_idle_boundary_scheduled = True
-            self._after(max(IDLE_BOUNDARY_S, self.stalled_until_s - self.world.clock.now_s), cross)
+            stall_left_s = self.stalled_until_s - self.world.clock.now_s
+            self._after(max(IDLE_BOUNDARY_S, stall_left_s), run_boundary)
 
     def _assign_buffers(self, num_buffers: int) -> None:
         """Make queued orders ready for the next boundary, until `num_buffers` are in use."""
@@ -265,16 +269,14 @@ class LearnerNode(LearnerProcess):
         installs = tuple(sorted(self.installs))
         self.installs = {}
 
-        if self._is_one_process:
+        # Several processes only agree on a step's tokens during the next step.
+        if self._is_one_process or not has_stepped:
             self._agreed_tokens = self.tokens
-            self._assign_buffers(MAX_BUFFERS)
-        else:
-            if not has_stepped:  # otherwise, the step's tokens are only agreed during the next step
-                self._agreed_tokens = self.tokens
-            # The processes agree on the next orders before this boundary has freed its buffers.
-            self._assign_buffers(MAX_BUFFERS - len(cuts) - len(installs))
+        # They also agree on the next orders before this boundary has freed its buffers.
+        num_still_in_use = 0 if self._is_one_process else len(cuts) + len(installs)
+        self._assign_buffers(MAX_BUFFERS - num_still_in_use)
 
-        lease, num_leases_wanted = self._leases_held()
+        lease, num_leases_wanted = self._current_lease_and_num_wanted()
         boundary = ev.StepBoundary(
             step=self.step,
             tokens=self._agreed_tokens,
@@ -295,9 +297,10 @@ class LearnerNode(LearnerProcess):
             return 0
         return 1 if self._is_one_process else 2
 
-    def _leases_held(self) -> tuple[int, int]:
+    def _current_lease_and_num_wanted(self) -> tuple[int, int]:
         """The number of the lease that the loop is reading, and how many more leases it wants."""
-        return self.leases.lease, LEASES_AHEAD if self._reads_leases else 0
+        num_wanted = LEASES_AHEAD if self._reads_leases else 0
+        return self.leases.lease, num_wanted
 
     def _cuts_due(self) -> tuple[int, ...]:
         """The fragments to cut now: all that are ready. A subclass may put some off."""

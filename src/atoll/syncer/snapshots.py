@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from atoll.common.protocol.constants import KEPT_INCREMENTS
 from atoll.common.protocol.records import pack
 from atoll.common.store import StoreError
-from atoll.common.store.log.chain import Stored, place_of
+from atoll.common.store.log.chain import Stored, fragment_and_version_of
 from atoll.common.store.log.entries import Folded
 from atoll.common.store.log.retention import Retention
 from atoll.common.store.log.snapshots import Snapshot
@@ -207,7 +207,7 @@ class Snapshots:
         """
         assert self._run is not None, "a snapshot is of a run"
         for full in folded:
-            fragment, _version = place_of(full.name)
+            fragment, _version = fragment_and_version_of(full.name)
             self._run.parameters.fold(fragment, full)
         self._folded_capture = capture
 

@@ -4,7 +4,8 @@ Only the code in this package changes the state. `core.py` explains the terms wi
 short: a *cut* copies a fragment to make a pseudo-gradient, an *install* applies a merged version,
 and both happen at a *boundary* between two steps. A *life* lasts from when the syncer admits the
 learner until the learner leaves or is timed out. The syncer *calls* a fragment to ask for a
-pseudo-gradient of it. Times that end in `_s` are in seconds, and `NEVER` is infinity.
+pseudo-gradient of it. The *driver* is the code that does the I/O for the core. Times that end in
+`_s` are in seconds, and `NEVER` is infinity.
 
 A learner goes through these phases (`NEXT_PHASES`):
 
@@ -67,6 +68,9 @@ class Holding:
         installed         base = 8
 
     During a slow step, the earlier fields can already move on to version 9 or later.
+
+    In the other direction, the syncer's call for round 12 sets `call` and `last_call` to 12. The
+    core answers by ordering a `cut`. `call` later returns to 0, while `last_call` stays.
     """
 
     number: int
@@ -105,7 +109,7 @@ class Holding:
     last_call: int = 0
     """The newest round that has asked for a pseudo-gradient, even if it has been answered."""
     latest_at_call: int = 0
-    """The fragment's newest version when `last_call` arrived."""
+    """The fragment's newest version when `last_call` arrived, to tell if a merge has followed."""
     cut_coding: Coding = USUAL
     """How the last ordered cut is compressed."""
     cut: PseudoGradientId | None = None
@@ -200,7 +204,8 @@ class LearnerState:
     tau: int = 1
     """Steps from call to install, as given in the newest call."""
     coding: Coding = USUAL
-    """How the syncer wants the next pseudo-gradients to be compressed."""
+    """How the syncer wants the next pseudo-gradients to be compressed: with the run's usual codec,
+    or with another one."""
     link: LinkMeasured = field(default_factory=LinkMeasured)
     """The newest measurement of the link to the syncer."""
     fetch_s: float = 0.0
@@ -283,16 +288,21 @@ class LearnerState:
 
     @property
     def progress(self) -> RunProgress:
-        """The run's progress for the training loop, with the fields that only the learner knows."""
+        """`run` as the training loop gets it, with the fields that only the learner knows.
+
+        `settled` is the mean of `origins`, counted from the loop's first step instead of this
+        life's.
+        """
         mean_origin_step = total(self.origins) // len(self.holdings)
-        settled = self.steps_before + mean_origin_step  # as the loop counts its steps
+        settled = self.steps_before + mean_origin_step
         is_over = bool(self.ended_why)
         return self.run._replace(settled=settled, is_over=is_over, has_begun=self.has_run_begun)
 
     @property
     def has_stopped(self) -> bool:
         """Whether the loop has stopped training."""
-        return self.loop.steps_ahead == 0 or self.phase == LEAVING
+        takes_no_more_steps = self.loop.steps_ahead == 0
+        return takes_no_more_steps or self.phase == LEAVING
 
     def enter(self, phase: str) -> None:
         """Change the phase. The transition must be in `NEXT_PHASES`."""

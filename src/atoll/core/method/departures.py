@@ -146,7 +146,7 @@ class Departures:
         # This updates the roster at once, without waiting until the record is on disk.
         self.out.record("departed", fields, reason, wait=False)
         if code == LEFT:  # tell the workload how much of its work may still be merged
-            self._rounds.count_unmerged(member)
+            self._rounds.update_unmerged_work(member)
         self._rounds.recount()  # the open rounds stop waiting for it, so some may be over
         self._rounds.close_and_call()
 

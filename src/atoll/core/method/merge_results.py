@@ -1,6 +1,7 @@
 """Handles the results of merges: publishes each new version, or retries a merge that failed.
 
 `rounds.py` orders a merge of one fragment of the model, and keeps the order in `Fragment.merge`.
+The order's `terms` are the pseudo-gradients to merge, each with the learner that sent it.
 The syncer's *driver*, which does the I/O and the arithmetic, answers with an event:
 
     `Merged`           the new version is on disk: publish it, which tells the learners
@@ -36,6 +37,7 @@ class MergeResults:
         self.run = rounds.run
         self.state = rounds.state
         self.out = rounds.out
+        """Collects what the core outputs: notes for people, refusals and messages."""
         self._workload = rounds.workload
         self._rounds = rounds
 
@@ -45,25 +47,34 @@ class MergeResults:
         if merge is None:
             return
         fragment = self.state.fragments[merge.fragment]
-        self.state.merge_s = smooth(self.state.merge_s, self.state.now_s - fragment.closed_s)
-        compute_times_s = [*self.state.recent_merge_compute_s, event.took_s]
-        self.state.recent_merge_compute_s = compute_times_s[-MERGES_REMEMBERED:]
-        self.state.is_new_model = event.is_new_model
+        self._record_durations(fragment, compute_s=event.took_s)
+        self.state.is_new_model = event.is_new_model  # trained from scratch, not fine-tuned
         fragment.merge = None
         fragment.retry_pause_s, fragment.retry_at_s = 0.0, NEVER
         versions.apply_merge(
             self.state, self.run, self._workload, merge, event.digest, is_recovered=False
         )
+        # The driver has also measured how well each pseudo-gradient agrees with the others.
         versions.count_outliers(self.state, merge, event.outliers)
         self._workload.on_cosines(merge, event.cosines, self.out)
         self._publish(fragment)
-        self._rounds.intake.drop_outdated(fragment)
+
+        # Update what depends on the fragment's version, and start the next rounds that are due.
+        self._rounds.intake.drop_outdated(fragment)  # waiting work that can't be merged any more
         for term in merge.terms:
             member = self.state.roster.members.get(term.learner)
             if member is not None:
-                self._rounds.count_unmerged(member)
+                self._rounds.update_unmerged_work(member)
         versions.forget_departed(self.state, fragment)
         self._rounds.call_due()
+
+    def _record_durations(self, fragment: Fragment, compute_s: float) -> None:
+        """Record how long a merge took: since its round closed, and in the driver."""
+        state = self.state
+        since_round_closed_s = state.now_s - fragment.closed_s
+        state.merge_s = smooth(state.merge_s, since_round_closed_s)
+        compute_times_s = [*state.recent_merge_compute_s, compute_s]
+        state.recent_merge_compute_s = compute_times_s[-MERGES_REMEMBERED:]
 
     def merge_failed(self, event: ev.MergeFailed) -> None:
         """Retry a failed merge later, or drop its pseudo-gradients if they can never be merged."""
@@ -103,20 +114,24 @@ class MergeResults:
         if fragment is None:
             self.out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
             return
-        if fragment.version < 0:
+        if fragment.version < 0:  # it has no version yet
             fragment.version, fragment.digest = 0, event.digest
             self._publish(fragment)
-        for clocks in state.clocks.values():  # no site has stalled: nothing could be merged yet
+        # A site is stopped if it trains too long without being merged. Restart these timers,
+        # because nothing can be merged without the initial weights.
+        for clocks in state.clocks.values():
             clocks.unmerged_s = 0.0
-        if state.initialise_at_s < NEVER:  # the sender gets more time for the other fragments
+        # `initialise_at_s` is the deadline of the site that sends them. Each fragment extends it.
+        if state.initialise_at_s < NEVER:
             state.initialise_at_s = state.now_s + self.run.fragment_timeout_s
 
     def _publish(self, fragment: Fragment) -> None:
+        """Have every learner told about the fragment's new version."""
         fragment.published_s = self.state.now_s
-        self._rounds.mark_changed(fragment, self.state.roster.members)  # their news has the version
+        self._rounds.mark_changed(fragment, names=self.state.roster.members)
 
     def recovered(self, event: ev.MergeRecovered) -> None:
-        """Apply a merge that was read back from the log, unless the snapshot already has it."""
+        """Apply a merge that was read back from the log, unless the restored state has it."""
         merge = event.merge
         fragment = self.state.fragments[merge.fragment]
         if merge.version <= fragment.version:
@@ -124,12 +139,13 @@ class MergeResults:
         versions.apply_merge(
             self.state, self.run, self._workload, merge, event.digest, is_recovered=True
         )
-        if merge.is_rollback:
-            self.state.forget_all_members()
-        if merge.version > 0:
+        if merge.is_rollback:  # `atoll rollback` has logged an older model as this version
+            self.state.forget_all_members()  # they must rejoin, and download that model
+        if merge.version > 0:  # version 0, the initial weights, comes from no round
             # The log doesn't say how many learners were live, so count the ones that were merged.
             self.state.tally.learners_live += len(merge.terms)
-            # tau isn't in the log either, so the next call may come a little early.
+            # Move the fragment to the end of the order in which fragments get their rounds. The
+            # log lacks tau (the steps that a round may take), so the next may come a little early.
             sync_interval = self.settings.interval_steps(merge.version - 1)
             self.state.schedule.note_call_order(merge.fragment, sync_interval)
         fragment.round_number = max(fragment.round_number, merge.round)

@@ -135,7 +135,7 @@ class Reports:
         have nobody left to wait for.
         """
         state, workload = self.state, self._workload
-        self._rounds.count_unmerged(member)  # its work that has yet to be merged
+        self._rounds.update_unmerged_work(member)  # its work that has yet to be merged
         is_due = False  # whether the new steps may have made a fragment due for its next round
         if has_stepped:
             is_due = state.schedule.report(member.name, member.step)

@@ -176,9 +176,9 @@ class Rounds:
         if is_trusted_live and member.step > 0:  # before its first step, it has no work to send
             self._add_to_open_rounds(member)
         self.recount(member)
-        self.count_unmerged(member)
+        self.update_unmerged_work(member)
 
-    def count_unmerged(self, member: Member) -> None:
+    def update_unmerged_work(self, member: Member) -> None:
         """Tell the workload how much of a learner's work is still expected to be merged."""
         amounts = unmerged.expected_by_fragment(self.state, self.settings, self.run, member)
         self.workload.on_unmerged(member, amounts)

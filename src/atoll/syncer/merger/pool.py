@@ -1,7 +1,9 @@
 """The syncer's side of its mergers: starts them, calls all of them, and combines their answers.
 
 A merger owns some *tiles* (chunks of a few MB) of every fragment. A `Chain` lists the files of a
-fragment's newest version: a full copy, and one increment for each merge since.
+fragment's newest version: a full copy, and one increment for each merge since. When a version is
+written, each merger describes its own tiles in a `Saved`. Their sum gives a `Stored`, which
+describes all files of that version.
 
 Where the mergers run depends on the work of a round: the model's size times the number of learners.
 
@@ -29,7 +31,7 @@ from atoll.common import machine
 from atoll.common.protocol.tls import ServerContext
 from atoll.common.store import StoreError
 from atoll.common.store.interface import Blobs
-from atoll.common.store.log.chain import Chain, Saved, Stored, files_of, place_of
+from atoll.common.store.log.chain import Chain, Saved, Stored, files_of, fragment_and_version_of
 from atoll.deleting import delete_stored
 from atoll.syncer.merger import MergerFailed, MergerLost
 from atoll.syncer.merger.orders import (
@@ -97,6 +99,7 @@ def _setups_for(
     layout: Layout, options: PoolOptions, num_mergers: int, num_cores: int
 ) -> list[MergerSetup]:
     """A setup for each merger. They get equal shares of this machine's memory and cores."""
+    memory_for_state = machine.STATE_SHARE * machine.memory_bytes()  # more state goes to disk
     return [
         MergerSetup(
             layout=layout.to_dict(),
@@ -105,7 +108,7 @@ def _setups_for(
             num_mergers=num_mergers,
             store=options.store,
             scratch=str(options.scratch or ""),
-            state_bytes=int(machine.STATE_SHARE * machine.memory_bytes() / num_mergers),
+            state_bytes=int(memory_for_state / num_mergers),
             num_threads=max(MIN_THREADS, num_cores // num_mergers),
             tls=options.tls.files if options.tls else None,
         )
@@ -157,6 +160,7 @@ class MergerPool:
         self._closed.wait()  # the thread that noticed a lost merger may still be stopping them
 
     def _stop(self) -> None:
+        """Stop the mergers, unless another call has begun to. In that case, return at once."""
         if self._closing.is_set():
             return
         self._closing.set()
@@ -191,8 +195,8 @@ class MergerPool:
     ) -> Sums:
         """Compute the norms and inner products of the uploads with these numbers, in all mergers.
 
-        The inner products use only the part of each tile with the index `subset`, or all values if
-        that is None. `lr` is the outer learning rate.
+        Each tile's values are divided into subsets. The inner products use only the one with the
+        index `subset`, or all values if that is None. `lr` is the outer learning rate.
         """
         per_merger: list[Measures] = self._call("measure", fragment, uploads, subset)
         return total_sums(per_merger, len(uploads), chain, lr)
@@ -209,10 +213,11 @@ class MergerPool:
 
     def discard(self, name: str) -> None:
         """Delete the files of a version that will never be in the log. They may fill the disk."""
-        fragment = place_of(name)[0]  # the name includes the fragment's number
+        fragment, _version = fragment_and_version_of(name)
         num_tiles = len(self._layout.tiles[fragment])
+        files = files_of(name, num_tiles, num_spares=len(self.mergers))  # one parity file each
         with suppress(StoreError):
-            delete_stored(self._options.blobs, files_of(name, num_tiles, len(self.mergers)))
+            delete_stored(self._options.blobs, files)
 
     def _write(self, name: str, chain: Chain, method: str, *args: object) -> Stored:
         """Call a method that writes the files called `name`. If it fails, delete what it wrote."""
@@ -221,7 +226,7 @@ class MergerPool:
         except MergerFailed:
             self.discard(name)
             raise
-        return saved.stored(name, len(self.mergers), chain.newest)
+        return saved.stored(name, num_mergers=len(self.mergers), before=chain.newest)
 
     def _call(self, method: str, *args: object) -> list[Any]:
         """Call a method on all mergers, and wait for all of them, even if one fails."""
@@ -258,7 +263,7 @@ class _InProcessMerger:
     """A `MergerHandle` for a merger in the syncer's process. Calls run in the caller's thread."""
 
     def __init__(self, setup: MergerSetup, options: PoolOptions) -> None:
-        import_merger()
+        import_merger()  # speeds up the imports below, which load torch
         from atoll.syncer.merger.merger import Merger
         from atoll.syncer.merger.server import TileServer
 

@@ -1,12 +1,13 @@
 """A run's history for the dashboard: metrics over time, what each learner was doing, and events.
 
 The syncer calls `History.add` with the run's status about once a second. The results are collected
-in a `Past` (`past.py`), which is the data that the browser gets. Four helpers add to it:
+in a `Past` (`past.py`), which is the data that the browser gets. Its `status` is the latest status,
+and every `at` is a time in seconds since 1970. Four helpers add to it:
 
     PointMaker      a point for the charts, from each status
     LearnerEvents   each learner's (training process's) activity, and events such as "joined"
     RunEvents       restarts of the syncer, and changes of the run's health
-    FinalLosses     the sites' evaluations of the final model
+    FinalLosses     the sites' evaluations of the final model, which come apart from the statuses
 
 The history's size is bounded: the last few minutes are kept in full, and older points are thinned
 out. The history is saved next to the run's log, so a restarted syncer can add to it, and a finished
@@ -70,18 +71,20 @@ class History:
         """Add a new status. The helpers compare it with `past.status`, so that is updated last."""
         past = self.past
         now = self._next_time()
-        has_ended_earlier = is_at_rest(past.status)  # or was suspended
-        has_resumed = has_ended_earlier and not is_at_rest(status)
+        was_at_rest = is_at_rest(past.status)  # the run had ended, or was suspended
+        has_resumed = was_at_rest and not is_at_rest(status)
+        stays_at_rest = was_at_rest and is_at_rest(status)
         if has_resumed:
             self._learner_events.forget_learners()  # they all have to join again
         status = status | {"learners": learners_to_show(past.status, status)}
         # The epoch counts the starts of the syncer.
-        is_new_syncer = status["epoch"] != past.status.get("epoch", status["epoch"])
+        previous_epoch = past.status.get("epoch", status["epoch"])
+        is_new_syncer = status["epoch"] != previous_epoch
         if is_new_syncer:
             self._run_events.note_restart(now)
         # The charts begin when a learner has joined, and stop with the first status after the end.
-        has_begun = "tally" in status
-        if has_begun and (has_resumed or not has_ended_earlier):
+        has_any_joined = "tally" in status  # the run's counters are missing until then
+        if has_any_joined and not stays_at_rest:
             self._learner_events.compare(now, status["learners"], is_new_syncer)
             past.points.append(self._point_maker.next_point(now, status, self.held_out))
         else:
@@ -92,7 +95,9 @@ class History:
 
     def _next_time(self) -> float:
         """The current time, in seconds since 1970. It is always later than the last status's."""
-        return round(max(self._clock_offset_s + time.monotonic(), self.past.at + TICK_S), 3)
+        now = self._clock_offset_s + time.monotonic()
+        earliest = self.past.at + TICK_S  # with equal times, `since` would skip the newer entries
+        return round(max(now, earliest), 3)
 
     def _add_late_held_out_loss(self, now: float) -> None:
         """If a held-out loss was reported after the last point, repeat that point with the loss."""

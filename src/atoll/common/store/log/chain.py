@@ -59,7 +59,7 @@ class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def version(self) -> int:
-        _, version = place_of(self.name)
+        _, version = fragment_and_version_of(self.name)
         return version
 
     @property
@@ -224,7 +224,7 @@ def version_name(fragment: int, version: int, epoch: int, attempt: int, form: st
     return f"{VERSIONS}/{fragment:02d}/{version:08d}-{epoch:04d}-{attempt:06d}.{form}"
 
 
-def place_of(name: str) -> tuple[int, int]:
+def fragment_and_version_of(name: str) -> tuple[int, int]:
     """The fragment number and the version in a file's name."""
     _, fragment, file = name.split("/")
     return int(fragment), int(file.partition("-")[0])

@@ -29,7 +29,7 @@ from atoll.common.store import StoreError
 from atoll.common.store.interface import Blobs
 from atoll.common.store.listing import own_names
 from atoll.common.store.log import LogDamaged
-from atoll.common.store.log.chain import VERSIONS, Chain, place_of
+from atoll.common.store.log.chain import VERSIONS, Chain, fragment_and_version_of
 from atoll.common.store.log.entries import entry_name, number_in
 from atoll.common.store.log.reader import LOG
 from atoll.common.store.log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name
@@ -169,7 +169,7 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
     first_kept_version = {fragment: chain.version for fragment, chain in oldest.chains.items()}
     found = []
     for name in own_names(blobs, VERSIONS):
-        fragment, version = place_of(name)
+        fragment, version = fragment_and_version_of(name)
         version_name = name.rpartition(".")[0]  # without the tile's number
         # Not `<=`: the next syncer may be making a full copy of exactly that version.
         if version < first_kept_version.get(fragment, 0) and version_name not in used:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import LogDamaged, RunNotFound
-from atoll.common.store.log.chain import Chain, extended, place_of
+from atoll.common.store.log.chain import Chain, extended, fragment_and_version_of
 from atoll.common.store.log.entries import Fact, Folded, LaidOut, NewVersion
 from atoll.common.store.log.reader import Recovered, Trimmed, read_run
 from atoll.tensors import Layout
@@ -31,7 +31,7 @@ class StoredModel:
                 fragment = fact.merge.fragment
                 self.chains[fragment] = extended(self.chains.get(fragment), fact.stored)
             elif isinstance(fact, Folded):
-                fragment = place_of(fact.stored.name)[0]
+                fragment = fragment_and_version_of(fact.stored.name)[0]
                 self.chains[fragment] = self.chains[fragment].folded(fact.stored)
 
 
