@@ -3,6 +3,9 @@
 A `Launch` (`launcher/up.py`) starts and polls the run's *parts*: its syncer and its sites. Its
 `known` holds their last known states, and its `core` makes the decisions. Afterwards, `_result_of`
 collects the facts that `up_result.py` prints.
+
+A *place* is a machine or cluster on which parts run. A site `is_cut_off` if its training command
+has taken steps, and then crashed or was stopped before it finished.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ def launch_and_show(request: LaunchRequest, as_json: bool, opens_dashboard: bool
 def _show(launch: Launch, as_json: bool, opens_dashboard: bool) -> None:
     """Start the run's parts, and display their progress."""
     try:
-        show_run(launch.run(), as_json, launch if opens_dashboard else None)
+        show_run(launch.run(), as_json, to_open=launch if opens_dashboard else None)
     except KeyboardInterrupt:
         _explain_interruption(launch)
         raise
@@ -52,7 +55,7 @@ def _show(launch: Launch, as_json: bool, opens_dashboard: bool) -> None:
 def _explain_interruption(launch: Launch) -> None:
     """After Ctrl-C, which stops the sites on this machine, say what is still running."""
     name, known, commands = launch.name, launch.known, _next_commands(launch)
-    is_syncer_starting = launch.core.stage == "syncer"
+    is_syncer_starting = launch.core.stage == "syncer"  # the sites are only started after it
     if known.has_ended:
         warn(f"run {name!r} is over. To fetch its model: {commands.down}")
     elif is_syncer_starting:
@@ -85,7 +88,7 @@ def _result_of(launch: Launch) -> UpResult:
         outcome=launch.core.outcome or outcome_in(known.status),
         has_ended=known.has_ended,
         had_ended_before=launch.was_over,
-        status=launch.progress.status,
+        status=launch.progress.status,  # the syncer's status, as it was last displayed
         phases={name: state.phase for name, state in known.states.items()},
         best_checkpoint=_where_best_checkpoint_is(launch),
         unfinished_sites=_unfinished_sites(launch),
@@ -103,24 +106,27 @@ def _where_best_checkpoint_is(launch: Launch) -> str:
 
 
 def _unfinished_sites(launch: Launch) -> list[str]:
-    """The sites to warn about, because their command has trained, but didn't finish.
+    """The sites that were cut off, and that the user hasn't been told about.
 
-    A site that failed while `atoll up` was watching has been reported already. That leaves the
-    sites that the syncer told to exit, and all sites of a run that had ended before `atoll up`.
+    A site that failed while `atoll up` was watching has been reported already.
     """
-    return [
-        name
-        for name, state in launch.known.sites.items()
-        if state.is_cut_off and (launch.was_over or state.node.is_sent_home)
-    ]
+    had_ended_before_up = launch.was_over  # then `atoll up` hasn't watched any site
+    unreported = []
+    for name, state in launch.known.sites.items():
+        was_told_to_exit = state.node.is_sent_home  # by the syncer, which isn't a failure
+        if state.is_cut_off and (had_ended_before_up or was_told_to_exit):
+            unreported.append(name)
+    return unreported
 
 
 def _rented_places(launch: Launch) -> list[str]:
+    """The run's places that cost money even while nothing runs on them."""
     places = dict.fromkeys(part.table.on for part in launch.known.parts.values())
     return [place for place in places if place != HERE and launch.places[place].is_always_paid]
 
 
 def _next_commands(launch: Launch) -> NextCommands:
     name, root = launch.name, launch.folder.root
-    dir_option = "" if root == folder_named(name).root else f" --dir {root}"
+    default_root = folder_named(name).root
+    dir_option = "" if root == default_root else f" --dir {root}"
     return NextCommands(repeat=launch.request.repeat, down=f"atoll down {name}{dir_option}")

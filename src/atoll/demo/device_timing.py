@@ -59,12 +59,12 @@ def time_stages(device: torch.device, params: int) -> Timed:
 
         mesh = init_device_mesh(device.type, (ranks.size,))
         tensor = DTensor.from_local(shard, mesh, [Shard(0)])
-    layout = Layout.from_tensors({"weight": tensor}, 1)  # a model with a single fragment
+    layout = Layout.from_tensors({"weight": tensor}, num_fragments=1)
     channel = Channel()  # carries wake-ups and errors from the background threads
     # `operations` executes cuts and installs, as it would between a learner's training steps.
     operations = operations_for(ranks, layout, Weights({"weight": tensor}), channel)
-    # Choose the kernels, and wait until they are ready, so that this isn't part of the timing.
-    FASTEST.expect(params)
+    # `FASTEST` compiles fused kernels if the model is large enough. Wait for that before timing.
+    FASTEST.expect(num_parameters=params)
     FASTEST.settle()
     # Only rank 0 handles the fragment's files (one for each *tile*, or piece).
     tiles = layout.tiles[0] if ranks.is_first else ()
@@ -80,7 +80,8 @@ def time_stages(device: torch.device, params: int) -> Timed:
     try:
         # Install zeros as version 0, because a cut is the difference from the installed version.
         zeros = [TileUpdate(TileFile.of("bf16", torch.zeros(tile.size))) for tile in tiles]
-        timed(InstallOperation(fragment=0, rule="set", update=Update(0, "", zeros)))
+        initial = Update(version=0, digest="", tiles=zeros)
+        timed(InstallOperation(fragment=0, rule="set", update=initial))  # overwrites the tensor
         timings = []
         for version in range(1, 4):
             shard.normal_()  # stands in for training
@@ -89,15 +90,17 @@ def time_stages(device: torch.device, params: int) -> Timed:
             cut_s = timed(cut)
             files = cut.files.result() if ranks.is_first else []
             # Install our own pseudo-gradient as the next version, as if it had been merged.
+            # As in training, the rule "keep" adds a difference to the tensor. It subtracts the
+            # `accepted` cut, times `scale`, because the tensor already contains that change.
             updates = [TileUpdate(increments=(file,)) for file in files]
-            update = Update(version, "", updates)
+            update = Update(version, digest="", tiles=updates)
             install_s = timed(
                 InstallOperation(fragment=0, rule="keep", update=update, accepted=cut, scale=1.0)
             )
             stages_s = {
                 name: spent_s / layout.numel for name, spent_s in operations.spent_s.items()
             }
-            timings.append(Timed(cut_s, install_s, stages_s, FASTEST.trouble))
+            timings.append(Timed(cut_s, install_s, stages_s, why_slow=FASTEST.trouble))
         return min(timings, key=lambda timing: timing.cut_s + timing.install_s)
     finally:
         operations.stop(TIMEOUT_S)
@@ -111,7 +114,7 @@ def _carry_out(operations: Operations, operation: Operation | None, channel: Cha
         channel.wake.wait(TIMEOUT_S)
         channel.wake.clear()
         channel.raise_if_crashed()
-    operations.carry_out(1)
+    operations.carry_out(num_operations=1)
     operations.settle()  # wait for the part that runs in the background
     channel.raise_if_crashed()  # raises the errors of those threads
 

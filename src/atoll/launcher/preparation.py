@@ -7,7 +7,8 @@ longer names, is *left off*.
 `up.py` takes these steps in order. Each is safe to repeat.
 
     make_parts        poll the places, choose the syncer's, build the parts, check that they can
-                      run there, and write the run's keys and settings on this machine
+                      run there, rescue the run if the syncer's state is lost, and write the run's
+                      keys and settings on this machine
     install           upload the working folder and Atoll, and run the setup command
     remove_obsolete   remove the parts that are no longer in the run
     routes.connect    once the syncer runs, check that each site reaches it (`site_routes.py`)
@@ -60,8 +61,8 @@ class Preparation:
         self._say = say
         """`say(who, what)` shows the user a sentence about a part or the run."""
         self._errors = CollectedErrors(say)
-        """Each step raises these before it ends, except that `make_parts` may leave a new run's
-        errors for `install` to raise."""
+        """The places' errors so far, so that the user sees them all at once. Each step raises them
+        before it ends, except that `make_parts` may leave a new run's errors to `install`."""
         self._packed_folder: bytes | None = None
         """The working folder that `make_parts` has packed; None if all parts are local."""
         self._have_places_changed = False
@@ -74,7 +75,10 @@ class Preparation:
 
     @cached_property
     def _survey(self) -> PlaceSurvey:
-        """What the places have answered. Created late, once the run's folder has been locked."""
+        """Polls the places for this run's parts, and remembers their answers and errors.
+
+        It reads the earlier parts from the run's folder, so it is created once that is locked.
+        """
         return PlaceSurvey(self._places, self._folder)
 
     # ------------------------------------------------------------ the parts
@@ -82,20 +86,22 @@ class Preparation:
     def make_parts(self) -> Iterator[str]:
         """Build the parts for the machines that the user has named, and write the run's folder.
 
-        If the syncer's state is lost, the run needs a *rescue*: it goes on from a site's copy of
-        the model, under a new ID. Raises LogLostError unless the user has agreed to that.
+        If the syncer's saved state (its *log*) is lost, the run needs a *rescue*: it goes on from a
+        site's copy of the model, under a new ID. Raises LogLostError unless the user has agreed.
         """
         request, folder, known = self._request, self._folder, self._known
         if folder.run_id in folder.earlier_ids:  # a rescue was interrupted in its last step
             folder.reset_for_new_id()
-        request.check_folder()
+        request.check_folder()  # it has to be free, or hold the run that this command resumes
         yield "checking the sites"
         self._survey.poll_named_and_earlier(request.file)
         syncer_place, why_log_is_lost = place_syncer(self._survey, request.file)
-        settings = self._build_and_check_parts(syncer_place)
+        settings = self._build_parts(syncer_place)
+        self._check_places_and_drop_failed()
         # If only a site's place has failed, a new run goes on to install on the other machines,
         # so that the user learns about their errors too. A run that exists is left untouched.
-        if not known.is_new or SYNCER not in known.parts:
+        has_syncer_place_failed = SYNCER not in known.parts
+        if has_syncer_place_failed or not known.is_new:
             self._errors.raise_if_any()
         if why_log_is_lost:
             if not request.may_lose_log:
@@ -103,22 +109,23 @@ class Preparation:
             yield f"{why_log_is_lost}: fetching a site's copy of the model"
             self._rescue_run()
             # The settings now come from the rescued model, and the sites have been stopped.
-            settings = self._build_and_check_parts(syncer_place)
+            settings = self._build_parts(syncer_place)
+            self._check_places_and_drop_failed()
             self._errors.raise_if_any()
         self._announce_surprises(syncer_place)
-        self._complete_parts(settings)
+        self._write_folder_and_add_keys(settings)
 
     def _rescue_run(self) -> None:
         """Stop the sites, fetch the newest copy of the model, and drop the run's ID and keys."""
-        self._survey.record_gone_as_left_off(self._request.file)  # or the rescue would fail on them
+        # Give up the places that neither answer nor are named, or the rescue would fail on them.
+        self._survey.record_gone_as_left_off(self._request.file)
         rescue(self._run_name, self._folder, partial(self._say, ""))
-        self._survey.refresh_found()
+        self._survey.refresh_found()  # poll again, now that the sites have been stopped
 
-    def _build_and_check_parts(self, syncer_place: str) -> SyncerSettings:
+    def _build_parts(self, syncer_place: str) -> SyncerSettings:
         """Put the parts into `known`, still without keys, and return the run's settings.
 
-        Revoked sites are left out. So are the parts whose places fail the check, which adds to the
-        collected errors.
+        Sites whose access the user has revoked are left out.
         """
         request, known = self._request, self._known
         settings, (syncer, *sites) = request.settings_and_parts(self._places, syncer_place)
@@ -128,6 +135,8 @@ class Preparation:
         secrets = read_secrets(request.file)
         code_digest = request.experiment.digest if request.experiment else ""
         known.put_parts([replace(syncer, secrets=secrets)])
+        # A site is restarted if its `experiment` changes. `continues` (the option --continue) makes
+        # it start even if the run has ended.
         known.put_parts(
             replace(site, secrets=secrets, experiment=code_digest, continues=known.continues)
             for site in sites
@@ -135,13 +144,17 @@ class Preparation:
         known.drop_parts(revoked)
         for name in revoked:
             self._say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
+        return settings
+
+    def _check_places_and_drop_failed(self) -> None:
+        """Check all places. If one fails, collect its error, and take its parts out of `known`."""
+        known = self._known
         places = self._used_places()
         self._survey.poll_once(places)
         failed_places = self._errors.try_all(self._check_place, places)
         known.drop_parts(
             [name for name, part in known.parts.items() if part.table.on in failed_places]
         )
-        return settings
 
     def _used_places(self) -> tuple[str, ...]:
         """The places of the run's parts, each once."""
@@ -156,7 +169,7 @@ class Preparation:
         known, survey, run = self._known, self._survey, self._run_name
         parts = [part for part in known.parts.values() if part.table.on == place]
         sites = [part for part in parts if not part.is_syncer]
-        with naming_errors(_names(sites or parts), place):
+        with naming_errors(_names(sites or parts), place):  # adds these names to any EngineError
             if place in survey.unreachable:
                 raise survey.unreachable[place]
             known.put_parts(self._places[place].check(parts))  # the check may assign GPUs
@@ -173,26 +186,29 @@ class Preparation:
         """Tell the user what they may not expect: a rewritten command, failed places, or where the
         syncer runs.
         """
-        # A site has the variable MARKS if its command had placeholders, such as `{batch:8}`.
-        parts = self._known.parts.values()
-        site_of_command = {
-            part.table.command: part.name for part in parts if MARKS in part.table.env
-        }
-        if site_of_command:
-            command, name = next(iter(site_of_command.items()))
-            do_commands_differ = len(site_of_command) > 1  # as with `{site}`. One example is enough
-            self._say(name if do_commands_differ else "each site", "runs this command:", command)
+        self._announce_rewritten_command()
         if self._errors.errors:
             names = ", ".join(error.names for error in self._errors.errors)
             self._say(names, "can't start. The other machines are checked too, before we say why")
-        previous_place = dict(self._survey.recorded).get(SYNCER, syncer_place)
+        previous_place_by_part = dict(self._survey.recorded)  # as of the previous `atoll up`
+        previous_place = previous_place_by_part.get(SYNCER, syncer_place)
         if previous_place != syncer_place:
             self._say(SYNCER, f"moves from {previous_place} to {syncer_place}")
         elif self._is_left_off(syncer_place):
             why = "which has the run's model: keep that machine"
             self._say(SYNCER, f"stays on {syncer_place}, {why}")
 
-    def _complete_parts(self, settings: SyncerSettings) -> None:
+    def _announce_rewritten_command(self) -> None:
+        """Show a command in which placeholders, such as `{batch:8}`, have been filled in."""
+        parts = self._known.parts.values()
+        rewritten = [part for part in parts if MARKS in part.table.env]  # only set for such sites
+        site_of_command = {part.table.command: part.name for part in rewritten}
+        if site_of_command:
+            command, name = next(iter(site_of_command.items()))
+            do_commands_differ = len(site_of_command) > 1  # as with `{site}`. One example is enough
+            self._say(name if do_commands_differ else "each site", "runs this command:", command)
+
+    def _write_folder_and_add_keys(self, settings: SyncerSettings) -> None:
         """Write the run's folder, which creates its keys, and give the parts those keys."""
         known = self._known
         syncer = known.parts[SYNCER]
@@ -207,6 +223,7 @@ class Preparation:
         parts = with_keys(syncer, sites, routes, self._places[syncer.table.on])
         # `adapt` changes nothing, except that `atoll chaos` injects its faults with it.
         known.put_parts(map(self._request.adapt, parts))
+        # Sites that an earlier `atoll up` has connected to the syncer through a relay keep it.
         self.routes.restore_relay()
 
     def _record_places(self) -> None:
@@ -214,8 +231,8 @@ class Preparation:
         previous_places = {part.place for part in self._survey.recorded}
         self._have_places_changed = set(self._used_places()) != previous_places
         parts = [PartAt(part.name, part.table.on) for part in self._known.parts.values()]
-        abandoned = self._survey.save_parts(parts)
-        for name, place in abandoned:
+        left_off_and_unreachable = self._survey.save_parts(parts)
+        for name, place in left_off_and_unreachable:
             if name != SYNCER:
                 what = f"is left off, and {place} doesn't answer: the run goes on without it"
                 self._say(name, what)

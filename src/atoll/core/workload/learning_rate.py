@@ -1,11 +1,12 @@
 """Scales the sites' learning rate, so that a fine-tune gives the model that one machine would.
 
-The syncer calls `update` about once a second, and sends each site the result of `of_member`.
+About once a second, `update` computes the run's factor, which is for whole batches (b = 1 below).
+`of_member` adjusts it for one site (a *member* of the run), and the syncer sends it the result.
 
-The run averages the work of M sites, each of which has 1/b of the config's batch. So a site takes
-b/M of the config's steps, and the model would only move b/M as far. On the other hand, a smaller
-batch is noisier, which calls for a lower learning rate. Every site therefore multiplies its
-learning rate by
+The *config* is the user's training configuration, written for one machine. The run averages the
+work of M sites, each of which has 1/b of the config's batch. So a site takes b/M of the config's
+steps, and the model would only move b/M as far. On the other hand, a smaller batch is noisier,
+which calls for a lower learning rate. Every site therefore multiplies its learning rate by
 
     factor = max(1, (1 - outer momentum) * M) / sqrt(b),    M = 1 / sum(share ** 2)
 
@@ -48,19 +49,21 @@ EVERY_S = 1.0
 def update(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, out: Recorder
 ) -> None:
-    """Compute the run's factor for whole batches again, and notify all sites if it has changed."""
-    state.scaled_s = state.view.now_s  # the next call is due `EVERY_S` after this
+    """Refresh the workload's record of how the run is scaled, and notify the sites of changes."""
+    state.scaled_s = state.view.now_s  # the time of this call; the next is due `EVERY_S` later
     if state.view.phase not in (INITIAL, TRAINING):
         return
-    state.extent = extent.expected(state, settings, run)  # sent with the factor, to warn if short
+    # The run's expected steps and merges. They don't affect the factor, but are refreshed with it,
+    # for the warning that a run is too short.
+    state.extent = extent.expected(state, settings, run)
     was_scaled = state.is_scaled
-    state.is_scaled = _is_scaled(state, run)
+    state.is_scaled = _does_formula_apply(state, run)
     if state.is_scaled != was_scaled:
         out.notify(state.view.roster.members)
-    old, new = state.rate_factor, _factor(state, settings, run)
+    old, new = state.rate_factor, _whole_batch_factor(state, settings, run)
     is_close = max(old, new) < NOTICEABLE * min(old, new)
-    is_exact = new == 1 or run.rate_factor != "auto"  # these values apply even if they are close
-    if new == old or (is_close and not is_exact):
+    is_estimate = new != 1 and run.rate_factor == "auto"  # otherwise even a small change applies
+    if new == old or (is_close and is_estimate):
         return
     state.rate_factor = new
     out.notify(state.view.roster.members)
@@ -70,33 +73,42 @@ def of_member(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> Scaling:
     """How one site scales its optimizer: the run's factor, adjusted for that site's batch."""
+    plan = state.plan_of(member)
+    is_automatic = run.rate_factor == "auto"  # otherwise the run file has fixed the factor
+    division = _batch_division(state, run, member)  # b in the formula
+
+    # First the factor for b = 1, and the M for which it stands.
     factor = state.rate_factor
     factor_per_site = 1 - state.outer_momentum
-    division = _division(state, run, member)  # b in the formula
-    assignment = state.plan_of(member).assignment
-    if assignment.ends_itself and assignment.batch == "marked" and run.rate_factor == "auto":
-        # `{batch:N}` in the command has divided this script's batch by b, but the script still
-        # takes all the config's steps. It only does a b-th of the job, so M counts as at most b.
+    has_batch_placeholder = plan.assignment.batch == "marked"  # `{batch:N}` in the site's command
+    if is_automatic and has_batch_placeholder and plan.assignment.ends_itself:
+        # The placeholder has divided this script's batch by b, but the script still takes all the
+        # config's steps. It only does a b-th of the job, so M counts as at most b.
         factor = min(factor, max(1.0, factor_per_site * division))
     num_sites = factor / factor_per_site if factor > 1 else 1.0  # the formula, solved for M
-    if state.is_scaled and run.rate_factor == "auto":
-        # Adam shortens the steps of a smaller batch by sqrt(b). SGD doesn't, so it divides by b.
-        is_sgd = state.plan_of(member).job.optimizer == "sgd"
+
+    # Then the adjustments for b.
+    if is_automatic and state.is_scaled:
+        # The formula's sqrt(b) is for Adam. With SGD, the factor is divided by b instead.
+        is_sgd = plan.job.optimizer == "sgd"
         factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
     beta1_power = round(max(1.0, num_sites / division), 1)
     beta2_power = round(1 / division, 3) if state.trains_new_model else 1.0
+    # A script that started late may not use a higher learning rate than those that were on time.
+    limit = loop_orders.learning_rate_limit(state, settings, run, member)
     return Scaling(
         rate_factor=factor,
         momentum_power=beta1_power,
-        learning_rate_limit=loop_orders.learning_rate_limit(state, settings, run, member),
+        learning_rate_limit=limit,
         beta2_power=beta2_power,
     )
 
 
-def _division(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
+def _batch_division(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
     """b: how many times smaller this site's batch is than the config's.
 
-    With slices (`slices.py`), all sites use the same b: the effective number of slices in a batch.
+    In a *sliced* run (`slices.py`), each site trains on a fraction of every batch. All sites then
+    use the same b, the effective number of slices: 2 for two halves, and 1.6 for 3/4 and 1/4.
     """
     is_sliced = member.name in state.sites and loops.kind_of(state, run) == "sliced"
     slicing = slices.next_slicing(state, state.sites[member.name].seat) if is_sliced else None
@@ -106,8 +118,10 @@ def _division(state: WorkloadState, run: RunSettings, member: MemberView) -> flo
     return math.fsum(sizes) / math.fsum(size**2 for size in sizes)
 
 
-def _factor(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
-    """The factor for whole batches (b = 1), or the fixed factor from the run file."""
+def _whole_batch_factor(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> float:
+    """The formula's value for b = 1, or the fixed factor from the run file."""
     if run.rate_factor != "auto":
         return run.rate_factor
     if not state.is_scaled:
@@ -116,15 +130,18 @@ def _factor(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) 
     return max(1.0, round((1 - state.outer_momentum) * num_sites, 1))
 
 
-def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
+def _does_formula_apply(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune of a kind for which the formula has been measured."""
     if not state.first_training_kind or state.trains_new_model:  # unknown, or not a fine-tune
         return False
+    # `{batch:N}` or `{length:N}` in a site's command divides its batch or its number of steps.
     has_placeholders = any(
         state.plan_of(member).assignment.batch in PLACEHOLDER_RULES
         for member in state.view.trusted()
     )
-    if loops.kind_of(state, run) in ("own", "duplicate") and not has_placeholders:
+    # Whether each site runs a script to its end, on its own data or on a duplicate of the others'.
+    runs_whole_scripts = loops.kind_of(state, run) in ("own", "duplicate")
+    if runs_whole_scripts and not has_placeholders:
         return False  # each site takes all of the config's steps, on whole batches
     # A later site may say NEW_MODEL, but its weights have been replaced with the run's.
     return all(
@@ -134,16 +151,11 @@ def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
 
 
 def _effective_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
-    """M: the number of equal sites that would average their work as much. Guests don't count."""
-    if shares.sites_with_shares(state, run):  # merges weight the datasets' shares, and not tokens
+    """M: the number of equal sites that would average their work as much as the trusted ones do."""
+    if shares.sites_with_shares(state, run):
+        # Each dataset has a set share of a merge, whatever its tokens. A step then weighs 1/M.
         return 1 / share_weights.step_weight(state, settings, run)
-    # A site that is evaluating still counts. A site that can't keep up with its downloads doesn't.
-    members = [
-        member
-        for member in state.view.trusted()
-        if member.state != AWAY and member.name not in state.view.interval.too_slow
-        if member.name not in state.resting
-    ]
+    members = [member for member in state.view.trusted() if _is_contributing(state, member)]
     speeds = [
         member.tokens_per_s for member in members if member.tokens and member.step and member.step_s
     ]
@@ -154,3 +166,10 @@ def _effective_sites(state: WorkloadState, settings: ProtocolSettings, run: RunS
     speeds += [mean_speed] * len(starting)
     total_speed = math.fsum(speeds)
     return 1 / math.fsum((speed / total_speed) ** 2 for speed in speeds) if speeds else 1.0
+
+
+def _is_contributing(state: WorkloadState, member: MemberView) -> bool:
+    """Whether merges can expect work from this site. A pause for an evaluation doesn't matter."""
+    is_link_too_slow = member.name in state.view.interval.too_slow
+    has_trained_its_part = member.name in state.resting
+    return member.state != AWAY and not is_link_too_slow and not has_trained_its_part

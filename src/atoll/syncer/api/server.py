@@ -1,8 +1,9 @@
 """Puts the syncer's API together from the other modules in this folder, and starts and stops it.
 
 The same endpoints are served over HTTP and, if learners can only reach the run's store, through
-files in that store (the *mailbox*). Everything here runs on the control thread, except for the
-constructor.
+files in that store (the *mailbox*). Tensors are served by the *mergers*, the workers that hold and
+merge them. Everything here runs on the *control thread*, which has the syncer's event loop, except
+for the constructor.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ class ApiServer:
         self._context = driver.context
         self._options = options
         self._connections = Connections()
+        self._unauthenticated = self._connections.new
+        """The connections that have yet to show valid credentials, and are limited until then."""
         self._reception = Reception(driver)
         """Checks learners' control messages, and passes them to the driver."""
         self._handlers = Handlers(self._reception, monitor.board, monitor.history, options.secret)
@@ -58,7 +61,7 @@ class ApiServer:
             *CommitHandler(self._reception).commands(RUN_PATH),
         ]
         """The endpoints that can be called both over HTTP and through the mailbox."""
-        self.tile_gate = TileGate(self._reception, options.secret, self._connections.new)
+        self.tile_gate = TileGate(self._reception, options.secret, self._unauthenticated)
         """Decides for the mergers whether to serve a request for a tile (a chunk of a tensor)."""
         self._runner: web.AppRunner | None = None
         self._mailbox: SyncerMailbox | None = None
@@ -71,11 +74,14 @@ class ApiServer:
     async def open_http(
         self, listener: socket.socket, hand_over: Callable[[socket.socket, int, int], None]
     ) -> None:
-        """Accept connections on `listener`. Those that carry tensors go to `hand_over`."""
+        """Accept connections on `listener`. Those that carry tensors go to a merger instead of
+        aiohttp, through `hand_over(socket, connection number, lane)`. The lane selects the merger.
+        """
         self._runner = web.AppRunner(self._app(), handle_signals=False, shutdown_timeout=GOODBYE_S)
         await self._runner.setup()
         assert self._runner.server is not None, "a runner that is set up has a server"
         log_options: dict[str, Any] = {"access_log": None, "logger": RequestLog(log)}
+        # Each connection gets aiohttp's handler, with limits on what a stranger may send.
         make_protocol = partial(
             MeteredHandler,
             self._runner.server,
@@ -89,7 +95,7 @@ class ApiServer:
     def _app(self) -> web.Application:
         """All routes, behind the middleware that authenticates each request."""
         is_local = self._options.tls is None  # without TLS, the syncer only listens on loopback
-        authorize: Any = guard(self._options.secret, self._context, self._connections.new, is_local)
+        authorize: Any = guard(self._options.secret, self._context, self._unauthenticated, is_local)
         app = web.Application(middlewares=[authorize])
         app.add_routes(ControlSocket(self._reception).routes(RUN_PATH))
         app.add_routes([*self._handlers.routes(), *map(route, self._commands)])
