@@ -7,6 +7,7 @@ separate process, `atoll relay`, so that it outlives `atoll up`. The process is 
 the file `up/relay.json` in the run's folder: it follows changes to that file, and exits when the
 file is deleted or the run is over. A lock file ensures that a run has only one relay.
 
+A *place* says where the syncer or a site runs, such as "ssh://me@box". `HERE` is this machine.
 While the user's machine is off, the relayed sites are disconnected, as in any network outage.
 """
 
@@ -45,7 +46,7 @@ class Relay(msgspec.Struct, frozen=True):
     """The contents of `up/relay.json`: which ports the relay forwards."""
 
     syncer_on: str
-    """The syncer's place, such as "ssh://me@box"."""
+    """The syncer's place."""
     port: int
     """The local port that leads to the syncer, both on this machine and at each of `places`."""
     places: tuple[str, ...]
@@ -62,15 +63,18 @@ def saved_relay(folder: RunFolder) -> Relay | None:
 
 
 def set_relay(folder: RunFolder, syncer: Part, relayed: Collection[str], places: Places) -> Relay:
-    """Write the relay's file for the sites at the `relayed` places, without starting the relay."""
+    """Write the relay's file for the sites at the `relayed` places, without starting the relay.
+
+    `places` has an engine for each place, which knows the `ssh` commands that reach it.
+    """
     before = saved_relay(folder)
-    syncer_place = syncer.table.on
+    syncer_place = syncer.table.on  # the key `on` in the syncer's table of the run's config
+    commands = []
     if syncer_place == HERE:
         port = syncer.port
-    else:  # keep the port, because the invites of relayed sites contain it
+    else:
+        # Keep the port, because the invites of relayed sites contain it.
         port = before.port if before else free_port()
-    commands = []
-    if syncer_place != HERE:
         commands.append(places[syncer_place].forward_to_syncer(port, syncer.port))
     for place in relayed:
         commands += places[place].forwards_from_sites(port)
@@ -106,17 +110,20 @@ def keep_relay(folder: RunFolder) -> None:
         while (relay := saved_relay(folder)) is not None:
             with ExitStack() as stack:
                 for command in relay.commands:
-                    stack.enter_context(Forward([command]))
-                if _is_run_over_before_change(folder, relay):
+                    stack.enter_context(Forward([command]))  # restarts it whenever it exits
+                is_run_over = _wait_for_end_or_change(folder, relay)
+                if is_run_over:
                     return
 
 
-def _is_run_over_before_change(folder: RunFolder, relay: Relay) -> bool:
+def _wait_for_end_or_change(folder: RunFolder, relay: Relay) -> bool:
     """Wait until the syncer exits at the run's end (True), or the relay's file changes (False)."""
-    watcher = Watcher(replace(invite_at(folder.root), addresses=(Address(LOOPBACK, relay.port),)))
+    invite = invite_at(folder.root)  # the syncer's addresses, and a credential for it
+    watcher = Watcher(replace(invite, addresses=(Address(LOOPBACK, relay.port),)))
     while saved_relay(folder) == relay:
         with suppress(RefusedHereError):  # another run's syncer has the port by now
             poll = watcher.poll()
+            # If the syncer doesn't answer, `status` is the last one that is known.
             if not poll.answers and poll.status.get("phase") == ENDED:
                 return True
         time.sleep(POLL_S)

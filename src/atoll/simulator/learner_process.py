@@ -3,6 +3,8 @@
 This class stands in for the learner's *driver*, the thread that runs its *core* (state machine).
 `tell` passes the core an event, and carries out the *effects* that it returns, which are requests
 such as "connect" or "upload this". `transfers.py` simulates the uploads and downloads.
+The `World` has what all processes share: the virtual clock, the network, the syncer, and the
+`payload`, which stands in for the model's tensors.
 
 Tests and `atoll.simulate` inject faults with `kill`, `freeze` and `cut_link`. For that to work,
 all of a process's future actions are scheduled with `_after`: it drops the actions of a dead

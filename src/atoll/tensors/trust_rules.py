@@ -69,7 +69,9 @@ MIN_LEARNERS = 3
 class TrustedRules:
     """Applies the rules to one merge of a fragment with `numel` values. Call `apply` once.
 
-    A `Claim` describes one pseudo-gradient. `rows` maps each claim's name to its index in `sums`.
+    A `Claim` describes one pseudo-gradient. The rules may lower its `weight` in the average, which
+    grows with its tokens, or its `scale`, a factor for its values. `sums` has the pseudo-gradients'
+    squared norms and inner products, and `rows` maps each claim's name to its index there.
     """
 
     def __init__(
@@ -88,30 +90,37 @@ class TrustedRules:
         """Return the claims to merge, with adjusted weights and scales, and update the history."""
         if not claims:
             return []
-        norms = self._norms = {
+        self._norms = {
             claim.learner: self._sums.squares[self._rows[claim.name]] ** 0.5 for claim in claims
         }
-        self.outliers = _far_too_strong(claims, norms, self._sums, self._model_usual)
+        # Rule 1.
+        self.outliers = _far_too_strong(claims, self._norms, self._sums, self._model_usual)
         kept = [claim for claim in claims if claim.name not in self.outliers]
         if not kept:
-            return _scaled_to_earlier_merges(claims[0], norms[claims[0].learner], self._sums, outer)
-
+            first = claims[0]
+            return _scaled_to_earlier_merges(first, self._norms[first.learner], self._sums, outer)
         usual_weight = median_low([claim.weight for claim in kept])
-        norms_for_history = {claim.learner: norms[claim.learner] for claim in kept}
-        kept = self._without_idle(kept, usual_weight)
-        usual = median_low([norms[claim.learner] for claim in kept])
-        if usual or self._model_usual:  # otherwise there is no strength yet to compare with
-            accepted = []
-            for claim, agreement in self._judge_directions(kept, usual, usual_weight):
-                norm = norms[claim.learner]
-                # With too few learners to measure agreement, any strength counts as earned.
-                earned = _earned_strength(usual, agreement) if len(kept) >= MIN_LEARNERS else norm
-                limit = max(self._explained_strength(claim, usual), earned)
-                norms_for_history[claim.learner] = min(norm, limit)
-                accepted.append(_capped(claim, norm, limit))
-            kept = accepted
+        # The history also gets the work that rules 2 and 3 leave out.
+        norms_for_history = {claim.learner: self._norms[claim.learner] for claim in kept}
+
+        # Rule 2.
+        active = self._without_idle(kept, usual_weight)
+        usual = median_low([self._norms[claim.learner] for claim in active])
+        if not usual and not self._model_usual:  # there is no strength yet to compare with
+            self._history.record_merge(self._fragment, self._numel, usual, norms_for_history)
+            return active
+
+        # Rules 3 and 4, then rule 5 for each claim that remains.
+        accepted = []
+        for claim, agreement in self._judge_directions(active, usual, usual_weight):
+            norm = self._norms[claim.learner]
+            # With too few learners to measure agreement, any strength counts as earned.
+            earned = _earned_strength(usual, agreement) if len(active) >= MIN_LEARNERS else norm
+            limit = max(self._explained_strength(claim, usual), earned)
+            norms_for_history[claim.learner] = min(norm, limit)
+            accepted.append(_capped(claim, norm, limit))
         self._history.record_merge(self._fragment, self._numel, usual, norms_for_history)
-        return kept
+        return accepted
 
     def _without_idle(self, claims: list[Claim], usual_weight: float) -> list[Claim]:
         """Rule 2. Idle work only counts as an outlier if it claims many tokens."""
@@ -131,13 +140,16 @@ class TrustedRules:
             strengths = [self._norms[claim.learner] for claim in claims]
             agreements = agreements_among(rows, self._sums, strengths, usual)
         usual_agreement = median_low(agreements)
-        # Rounding both vectors lowers their cosine by the square of the fidelity.
+        # Directions can't be judged if the usual agreement may be mere chance. Coarse quantization
+        # lowers that threshold: a vector's *fidelity* is its cosine with its quantized form, and
+        # quantizing two vectors multiplies their cosine by the square of the fidelity.
         usual_fidelity = median_low([FIDELITY[claim.coding] for claim in claims])
         can_judge = usual_agreement > CHANCE_AGREEMENT * usual_fidelity**2
         for claim, agreement in zip(claims, agreements, strict=True):
             is_opposed = can_judge and agreement < -MAX_OPPOSITION * usual_agreement
             agrees_little = can_judge and agreement < usual_agreement / 2
-            if is_opposed and not claim.has_share:  # rule 3, which is off for non-IID data
+            is_non_iid = claim.has_share
+            if is_opposed and not is_non_iid:  # rule 3
                 self.outliers += (claim.name,)
             elif agrees_little and _is_heavy(claim, usual_weight):  # rule 4
                 self.outliers += (claim.name,)
@@ -167,8 +179,8 @@ def _earned_strength(usual: float, agreement: float) -> float:
 
 def _capped(claim: Claim, norm: float, limit: float) -> Claim:
     """A copy of a claim whose scale reduces its strength (`norm`) to `limit`, if it is stronger."""
-    # With non-IID data, the core may have scaled the work down already.
-    strength = norm * min(1.0, claim.scale) if claim.has_share else norm
+    is_non_iid = claim.has_share  # then the syncer's core may have scaled the work down already
+    strength = norm * min(1.0, claim.scale) if is_non_iid else norm
     scale = claim.scale * limit / strength if strength > limit else claim.scale
     return replace(claim, scale=scale)
 
@@ -195,17 +207,17 @@ def agreements_among(
     """
     products = [[sums.products[row][column] for column in rows] for row in rows]
     scales = [min(1.0, usual / norm) if norm else 0.0 for norm in strengths]
-    # With x the scaled vectors and S their sum: `with_all` is x·S, `whole` is S·S, `own` is x·x,
-    # and `others` is (S - x)·(S - x).
-    with_all = [
+    # Let x be one of the scaled vectors, and S the sum of all. We need the cosine of x and S - x.
+    dots_with_sum = [  # x·S for each x
         scale * fsum(map(mul, row, scales)) for scale, row in zip(scales, products, strict=True)
     ]
-    whole = fsum(with_all)
+    sum_squares = fsum(dots_with_sum)  # S·S
     cosines = []
-    for row, scale in enumerate(scales):
-        own = scale**2 * products[row][row]
-        others = whole - 2 * with_all[row] + own
-        cosines.append((with_all[row] - own) / max(1e-30, own * others) ** 0.5)
+    for index, scale in enumerate(scales):
+        own_squares = scale**2 * products[index][index]  # x·x
+        others_squares = sum_squares - 2 * dots_with_sum[index] + own_squares  # (S - x)·(S - x)
+        dot_with_others = dots_with_sum[index] - own_squares  # x·(S - x)
+        cosines.append(dot_with_others / max(1e-30, own_squares * others_squares) ** 0.5)
     return cosines
 
 
@@ -215,11 +227,14 @@ def _far_too_strong(
     """Rule 1: the names of the claims that are much stronger than the others and than earlier
     merges, and are also large relative to the parameters.
     """
+    # Work may hold the steps of several rounds, and may be that much stronger.
     per_round = {claim.name: norms[claim.learner] / max(1.0, claim.rounds) for claim in claims}
-    usual = max(model_usual, median_low(per_round.values()) if len(per_round) > 1 else 0.0)
+    merge_usual = median_low(per_round.values()) if len(per_round) > 1 else 0.0
+    usual = max(model_usual, merge_usual)
     momentum_norm = sums.momentum_squares**0.5
     min_usual = MIN_SHARE_OF_PARAMETERS * sums.parameter_squares**0.5
     if not usual and not momentum_norm:
         return ()  # the first merge: there is nothing to compare with
+    # Beyond `ABSURD_STRENGTH`, squares could overflow, however usual such work is.
     limit = min(OUTLIER_RATIO * max(usual, momentum_norm, min_usual), ABSURD_STRENGTH)
     return tuple(name for name, norm in per_round.items() if norm > limit)

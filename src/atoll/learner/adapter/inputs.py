@@ -16,7 +16,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
-from itertools import groupby
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -30,6 +30,15 @@ MOST_VALUES = 2**16
 HASH_MULTIPLIER = 0x2545F4914F6CDD1D
 
 
+class _PendingWindow(NamedTuple):
+    """A finished window, whose checksums are being copied from the device."""
+
+    first_batch: int
+    salt: str
+    names_by_batch: list[list[str]]
+    """For each of its batches, the names of that batch's checksums."""
+
+
 class Inputs:
     """Keeps `received` up to date. Call `see` with each training batch, and `end_step` after each
     step.
@@ -41,17 +50,22 @@ class Inputs:
     def __init__(self, key: str, replicas: int) -> None:
         self._key, self._replicas = key.encode(), replicas
         self.received = Received()
+        """What the site reports to the syncer: sample counts, and the last window's checksum."""
         self.prefetched_steps = 0
-        """How many of the first steps may have batches from before the site joined."""
+        """How many of the first steps may have batches from before the site joined. The
+        caller sets this.
+        """
         self._num_batches = 0
         self._num_steps = 0
         self._step_shapes: list[torch.Size] = []
-        self._checksums: dict[str, Tensor] = {}
-        """The checksums of windows that aren't finished, keyed by "batch number/tensor number"."""
-        self._scalars = DeviceScalars()
-        """A queue of finished windows, whose checksums are being copied from the GPU."""
-        self._pending: list[tuple[int, str]] = []
-        """The first batch number and the salt of each window in `_scalars`."""
+        self._open_windows: dict[int, list[dict[str, Tensor]]] = {}
+        """The batches of each unfinished window, by the number of its first batch. A batch is
+        kept as one named checksum for each of its tensors.
+        """
+        self._copies = DeviceScalars()
+        """A queue that copies groups of named numbers from the device, here one for each window."""
+        self._pending: list[_PendingWindow] = []
+        """The windows in `_copies`, in the same order."""
 
     def see(self, batch: object) -> None:
         """Record a training batch. Tensors that were computed from the weights are ignored."""
@@ -61,9 +75,10 @@ class Inputs:
         self._step_shapes.append(tensors[0].shape)
         number = self._num_batches
         self._num_batches += 1
-        if self._key and window_of(number) is not None:
-            for index, tensor in enumerate(tensors):
-                self._checksums[f"{number}/{index}"] = _checksum(tensor)
+        first_batch = window_of(number)  # None between two windows
+        if self._key and first_batch is not None:
+            checksums = {f"{number}/{i}": _checksum(tensor) for i, tensor in enumerate(tensors)}
+            self._open_windows.setdefault(first_batch, []).append(checksums)
 
     def end_step(self, salt: str = "") -> list[torch.Size]:
         """Update `received`. Returns the shape of the first input in each of the step's batches.
@@ -79,37 +94,33 @@ class Inputs:
             first_step_samples=before.first_step_samples or num_samples,
         )
         self._copy_finished_windows(salt)
-        for checksums in self._scalars.take():
-            self._record_window(checksums)
+        for checksums in self._copies.take():  # those that have arrived, oldest first
+            self._record_window(self._pending.pop(0), checksums)
         return shapes
 
     def _copy_finished_windows(self, salt: str) -> None:
         """Start copying the checksums of each finished window from the device."""
-        # `window_of` gives the number of the first batch in a batch's window.
-        by_window = groupby(list(self._checksums), lambda name: window_of(_batch_of(name)))
-        for first_batch, names in by_window:
-            if first_batch is not None and first_batch + WINDOW_BATCHES <= self._num_batches:
-                checksums = {name: self._checksums.pop(name) for name in names}
-                if self._num_steps > self.prefetched_steps:
-                    self._scalars.give(checksums)
-                    self._pending.append((first_batch, salt))
+        for first_batch in list(self._open_windows):
+            if self._num_batches < first_batch + WINDOW_BATCHES:
+                continue
+            batches = self._open_windows.pop(first_batch)
+            if self._num_steps > self.prefetched_steps:
+                checksums = {name: value for batch in batches for name, value in batch.items()}
+                self._copies.give(checksums)
+                names_by_batch = [list(batch) for batch in batches]
+                self._pending.append(_PendingWindow(first_batch, salt, names_by_batch))
 
-    def _record_window(self, checksums: Mapping[str, float]) -> None:
-        """Combine the checksums of the oldest pending window into one, and put it in `received`."""
-        first_batch, salt = self._pending.pop(0)
-        by_batch = groupby(checksums.items(), lambda item: _batch_of(item[0]))
-        batches = [tuple(value for _, value in items) for _, items in by_batch]
+    def _record_window(self, window: _PendingWindow, checksums: Mapping[str, float]) -> None:
+        """Combine a window's checksums into one, and put it in `received`."""
+        batches = [tuple(checksums[name] for name in names) for names in window.names_by_batch]
         if is_worth_comparing(batches):
-            keyed = hmac.new(self._key, repr((salt, batches)).encode(), "sha256")
-            checksum = f"{salt}-{keyed.hexdigest()[:16]}"
-            self.received = self.received._replace(window=first_batch, checksum=checksum)
-
-
-def _batch_of(name: str) -> int:
-    return int(name.partition("/")[0])
+            keyed = hmac.new(self._key, repr((window.salt, batches)).encode(), "sha256")
+            checksum = f"{window.salt}-{keyed.hexdigest()[:16]}"
+            self.received = self.received._replace(window=window.first_batch, checksum=checksum)
 
 
 def _is_data(tensor: Tensor) -> bool:
+    """Whether a tensor is an input that `_checksum` can read, and has a batch dimension."""
     is_plain = tensor.layout == torch.strided and not (tensor.is_nested or is_sharded(tensor))
     return is_plain and tensor.dim() > 0 and tensor.grad_fn is None and not tensor.is_complex()
 

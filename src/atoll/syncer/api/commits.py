@@ -8,7 +8,7 @@ After the last tile, the learner sends a commit with the tiles' digests. The mer
 arrived, and the response lists any missing tiles. An empty response means that the *core* (the
 syncer's state machine) has the pseudo-gradient, or that version 0 is in the run's durable *log*.
 
-What a commit does depends on the state of the upload's `Reserved` entry:
+Each upload has a memory reservation, `Reserved`. What a commit does depends on its state:
 
     state       how to tell             a commit                          next state
     receiving   none of the below       starts `_check`                   checking
@@ -18,8 +18,8 @@ What a commit does depends on the state of the upload's `Reserved` entry:
     rejected    `uploads.fate` is set   is refused by `targets.resolve`
 
 A pseudo-gradient is *sealed* while it waits for its merge. In the last two states, its reservation
-has been dropped, and its *fate* says why: merged, or the reason for the rejection. Version 0 is
-dropped right after its check, and `sealed` then decides about its files (`_commit_initial`).
+has been dropped, and its *fate* says why: merged, or the reason for the rejection. Version 0 waits
+for no merge, so its reservation is dropped right after the check (`_commit_initial`).
 
 Everything here runs on the control thread, except for `_log_initial`.
 """
@@ -29,6 +29,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from dataclasses import dataclass
 
 import msgspec
 
@@ -68,6 +69,20 @@ READING_S = 10.0
 """How long a commit waits for the mergers to read a bucket. After that, the learner asks again."""
 
 
+@dataclass(frozen=True, slots=True)
+class _CommitRequest:
+    """A commit that has been parsed and authorized."""
+
+    target: UploadTarget
+    """Which upload it completes."""
+    digests: tuple[str, ...]
+    """The digest of each tile, according to the sender."""
+    pseudo_gradient: PseudoGradient | None
+    """The sender's description of the pseudo-gradient, without values. None for version 0."""
+    pass_: Pass
+    """The sender's credential."""
+
+
 class CommitHandler:
     """Handles commits. Its methods raise Refusal. `pass_` is always the sender's credential."""
 
@@ -77,9 +92,11 @@ class CommitHandler:
         self._driver = reception.driver
         """Has the run with its core, the reservations of uploads, and the mergers."""
         self._context = reception.driver.context
+        """The syncer's settings, run log, thread pools, and notes about learners."""
         self._control = self._context.control
         """The event loop on which the core runs. `answer` queues a call, and awaits its result."""
         self._targets = TransferTargets(reception)
+        """Finds the upload that a path names, and checks that the sender may write to it."""
         self._initial_lock = threading.Lock()
         """Held while version 0 of a fragment is logged, because the first complete one wins."""
 
@@ -99,8 +116,23 @@ class CommitHandler:
         The learner repeats this call if the result lists missing tiles, or says that the mergers
         are still reading them. The path has no `id` for version 0.
         """
+        request = await self._read_request(call)
+        if request is None:
+            return Committed()
+        reserved = self._targets.reserve(request.target, request.pass_)
+        # The check is a task of its own, so that a repeated commit waits for the same check.
+        if reserved.checking is None:
+            if reserved.sealed:
+                return Committed()
+            checking = self._check(reserved, request)
+            reserved.checking = start_task(checking, on_crash=_log_unless_refusal)
+        done, _ = await asyncio.wait([reserved.checking], timeout=READING_S)
+        return done.pop().result() if done else Committed(is_reading=True)
+
+    async def _read_request(self, call: Call) -> _CommitRequest | None:
+        """Parse and validate a commit. None if its upload is done already."""
         pass_ = call.pass_
-        fragment = call.match["fragment"]
+        fragment = call.match["fragment"]  # `match` has the variable parts of the URL's path
         num_tiles = len(self._targets.tiles_of(self._targets.parse_fragment(fragment)))
         raw = await call.body(COMMIT_BYTES + DIGEST_BYTES * num_tiles)
         try:
@@ -109,21 +141,13 @@ class CommitHandler:
             raise Refusal(422, "malformed", f"not a commit: {error}") from error
         target = self._targets.resolve(pass_, call.learner, call.match.get("id"), fragment)
         if target.is_done:
-            return Committed()
+            return None
         if len(body.tiles) != num_tiles:
             raise Refusal(422, "malformed", f"it has {num_tiles} tiles, not {len(body.tiles)}")
         pseudo_gradient = None if target.is_initial else _pseudo_gradient_in(body, target)
         if pseudo_gradient is not None:
             self._check_tokens(pseudo_gradient, pass_)
-        reserved = self._targets.reserve(target, pass_)
-        # The check is a task of its own, so that a repeated commit waits for the same check.
-        if reserved.checking is None:
-            if reserved.sealed:
-                return Committed()
-            checking = self._check(reserved, target, body.tiles, pseudo_gradient, pass_)
-            reserved.checking = start_task(checking, on_crash=_log_unless_refusal)
-        done, _ = await asyncio.wait([reserved.checking], timeout=READING_S)
-        return done.pop().result() if done else Committed(is_reading=True)
+        return _CommitRequest(target, body.tiles, pseudo_gradient, pass_)
 
     def _check_tokens(self, pseudo_gradient: PseudoGradient, pass_: Pass) -> None:
         """Raise Refusal if a pseudo-gradient claims more tokens than its pass allows."""
@@ -139,27 +163,18 @@ class CommitHandler:
             self._context.notes.blame(pseudo_gradient.id.learner, Reason(MISCOUNTED, text))
             raise Refusal(422, MISCOUNTED, text)
 
-    async def _check(
-        self,
-        reserved: Reserved,
-        target: UploadTarget,
-        digests: tuple[str, ...],
-        pseudo_gradient: PseudoGradient | None,
-        pass_: Pass,
-    ) -> Committed:
+    async def _check(self, reserved: Reserved, request: _CommitRequest) -> Committed:
         """Have the mergers check an upload. Then pass the pseudo-gradient to the core, or log
         version 0.
         """
-        context = self._context
+        pseudo_gradient, pass_ = request.pseudo_gradient, request.pass_
         uploads = self._driver.uploads
         mergers = self._driver.mergers
-        files: tuple[str, ...] = ()  # in a bucket, the mergers first have to read these tiles
-        if context.in_bucket:
-            folder, tiles = folder_of(pass_), range(len(digests))
-            files = tuple(upload_name(folder, target.learner, target.path, tile) for tile in tiles)
+        in_bucket = self._context.in_bucket  # then the mergers first have to read the tiles
+        files = _bucket_files(request) if in_bucket else ()
         try:
-            checking = context.workers.checks.submit(
-                mergers.check, reserved.id_in_mergers, digests, files
+            checking = self._context.workers.checks.submit(
+                mergers.check, reserved.id_in_mergers, request.digests, files
             )
             checked = await asyncio.wrap_future(checking)
             if uploads.find(reserved.key) is not reserved:  # it was dropped during the check
@@ -167,8 +182,8 @@ class CommitHandler:
                 raise Refusal(409, fate.code, fate.sentence or "this upload was dropped")
             if checked.missing:
                 return Committed(checked.missing)
-            if context.in_bucket:
-                self._count_bucket_upload(reserved, target, checked)
+            if in_bucket:
+                self._count_bucket_upload(reserved, request.target, checked)
             if pseudo_gradient is None:  # version 0
                 await self._commit_initial(reserved, checked)
             else:
@@ -200,8 +215,9 @@ class CommitHandler:
     def _hand_to_core(self, pseudo_gradient: PseudoGradient, checked: Checked, pass_: Pass) -> None:
         """Hand a complete pseudo-gradient to the core. Raises Refusal if it isn't needed."""
         defect = "" if checked.is_finite else "non_finite"
-        claimed_codec = codec_of(pseudo_gradient.coding, self._context.settings.uplink)
-        if checked.codecs - {claimed_codec}:
+        default_codec = self._context.settings.uplink
+        claimed_codec = codec_of(pseudo_gradient.coding, default_codec)
+        if any(codec != claimed_codec for codec in checked.codecs):
             # It must use the codec it claims: fewer bits are judged more leniently.
             defect = "malformed"
         self._reception.update_guest_status(pseudo_gradient.id.learner, pass_)
@@ -217,15 +233,17 @@ class CommitHandler:
                 raise rejection_error(effect.reason)
 
     async def _commit_initial(self, reserved: Reserved, checked: Checked) -> None:
-        """Log a complete upload of version 0. If another upload was logged first, or this one is
-        invalid, it doesn't end up `sealed`, and dropping it deletes its files.
+        """Log a complete upload of version 0, whose tiles are in the store already, and drop its
+        reservation. That also deletes its files, unless it is `sealed`: only the first valid upload
+        of a fragment ends up so.
         """
         upload = reserved.id_in_mergers
         try:
             if not checked.is_finite:
                 text = "the initial weights have infinite or NaN values: check the model"
                 raise Refusal(422, "non_finite", text)
-            stored = checked.saved.stored(upload.into, len(self._driver.mergers.mergers))
+            num_mergers = len(self._driver.mergers.mergers)
+            stored = checked.saved.stored(name=upload.into, num_mergers=num_mergers)
             reserved.sealed = True  # even if the wait below fails, the log may get this entry
             is_first = await self._context.workers.work(self._log_initial, upload.fragment, stored)
             reserved.sealed = is_first
@@ -233,16 +251,25 @@ class CommitHandler:
             self._driver.uploads.drop(reserved.key)
 
     def _log_initial(self, fragment: int, stored: Stored) -> bool:
-        """On a worker: commit version 0 of a fragment. Returns whether it was the first."""
+        """On a worker thread: log `stored`, the list of files of a fragment's version 0. Returns
+        False if the fragment already has a version.
+        """
         run_log = self._context.log
         with self._initial_lock:
             run_log.catch_up()  # an earlier version 0 may still be on its way to the disk
-            chains = self._driver.open_run().parameters.chains
+            chains = self._driver.open_run().parameters.chains  # each fragment's files
             if fragment in chains:
                 return False
             chains = chains | {fragment: Chain(stored)}
             run_log.wait_for(self._driver.log_initial_now(chains, fragment))
             return True
+
+
+def _bucket_files(request: _CommitRequest) -> tuple[str, ...]:
+    """The names under which the sender has put an upload's tiles into the bucket."""
+    folder, target = folder_of(request.pass_), request.target
+    tiles = range(len(request.digests))
+    return tuple(upload_name(folder, target.learner, target.path, tile) for tile in tiles)
 
 
 def _pseudo_gradient_in(body: Commit, target: UploadTarget) -> PseudoGradient:

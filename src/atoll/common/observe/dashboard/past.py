@@ -15,11 +15,14 @@ from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
 
 TICK_S = 0.001
-"""Times must increase strictly, because the dashboard asks for everything after a given time."""
+"""The smallest step from one recorded time to the next. Times must increase strictly, because the
+dashboard asks for everything after a given time.
+"""
 
+# A `Status` that msgspec doesn't validate, so that another version's history can still be read.
 if TYPE_CHECKING:
     UncheckedStatus = Status
-else:  # a history from another version is still worth reading
+else:
     UncheckedStatus = dict[str, Any]
 
 
@@ -79,7 +82,7 @@ class Activity(NamedTuple):
     at: float
     learner: str
     doing: str
-    """See the table in `learner_events.py`."""
+    """Such as "training" or "away". `learner_events.py` has a table of all activities."""
 
 
 class Lost(NamedTuple):

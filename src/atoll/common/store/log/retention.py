@@ -14,7 +14,7 @@ keeps:
 
 The model is stored in *fragments*. A fragment's `Chain` lists its files: a full copy, and the
 increments (changes) since. Every snapshot has these chains, and a summary (`Kept`) of each snapshot
-that is kept.
+that is kept. A snapshot is identified by its `entry`, the number of the last log entry it covers.
 """
 
 from __future__ import annotations
@@ -54,20 +54,22 @@ class Retention:
     """How many snapshots to keep permanently. With 4, the first after each quarter of the budget.
     """
     budget: int = 1
-    """The run's length, in the unit of `Kept.spent`; 0 if it isn't known yet."""
+    """The run's length, in the unit in which its progress (`spent`) is counted; 0 if it isn't known
+    yet.
+    """
 
-    def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
+    def reason(self, snapshot: Kept, among: Sequence[Kept]) -> str:
         """Why a snapshot is kept. Empty if it isn't. `among` lists all snapshots, oldest first."""
         with_full_copy = [other for other in among if other.is_full]
-        if kept.milestone:
-            why = f"the first after {kept.milestone} of the budget"
-        elif kept in among[-KEEP_LAST:]:
+        if snapshot.milestone:
+            why = f"the first after {snapshot.milestone} of the budget"
+        elif snapshot in among[-KEEP_LAST:]:
             why = "among the newest"
-        elif kept in with_full_copy[-KEEP_LAST:]:
+        elif snapshot in with_full_copy[-KEEP_LAST:]:
             why = "among the newest full copies"
         else:
             return ""
-        return f"{why}; undone by a rollback" if kept.is_undone else why
+        return f"{why}; undone by a rollback" if snapshot.is_undone else why
 
     def kept(self, snapshots: Sequence[Kept]) -> tuple[Kept, ...]:
         """Which of these snapshots to keep, oldest first."""
@@ -115,7 +117,11 @@ def excess_milestones(
 
 
 def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
-    """The bytes of each version that the chains need, by name. Parity files count like tiles."""
+    """The bytes of each full copy and increment that the chains' newest values consist of, by name.
+
+    Each is stored as one file for every tile, plus parity files. `num_bytes` only covers the tiles,
+    so a parity file is counted as an average tile.
+    """
     versions = [stored for chain in chains.values() for stored in chain.needed]
     return {
         version.name: version.num_bytes * len(version.files) // len(version.tiles)
@@ -130,14 +136,15 @@ def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
     snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
     either.
     """
-    stays = {snapshot_name(kept.entry) for kept in newest.kept}
-    old = [name for name in own_names(blobs, SNAPSHOTS) if number_in(name) < newest.entry]
-    unneeded = [name for name in old if name not in stays]
+    kept_names = {snapshot_name(kept.entry) for kept in newest.kept}
+    older = [name for name in own_names(blobs, SNAPSHOTS) if number_in(name) < newest.entry]
+    unneeded = [name for name in older if name not in kept_names]
     # The oldest snapshot that a restart may need. Without it, the log and all versions stay.
     has_enough = len(newest.kept) >= KEEP_LAST
     oldest = _if_intact(blobs, newest.kept[-KEEP_LAST]) if has_enough else None
     if oldest is not None:
-        # Each syncer's first entry stays: it blocks the previous syncer's next write for good.
+        # `owners` has the first log entry of each syncer that has owned the run. These entries
+        # stay, because each blocks the previous syncer's next write for good.
         owners = {entry_name(number) for number in newest.owners}
         entries = [name for name in own_names(blobs, LOG) if number_in(name) <= oldest.entry]
         unneeded += [name for name in entries if name not in owners]
@@ -167,14 +174,14 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
     for chain in (*newest.chains.values(), *oldest.chains.values()):
         used |= {stored.name for stored in (chain.full, *chain.increments)}
     first_kept_version = {fragment: chain.version for fragment, chain in oldest.chains.items()}
-    found = []
+    unneeded = []
     for name in own_names(blobs, VERSIONS):
         fragment, version = fragment_and_version_of(name)
         version_name = name.rpartition(".")[0]  # without the tile's number
         # Not `<=`: the next syncer may be making a full copy of exactly that version.
         if version < first_kept_version.get(fragment, 0) and version_name not in used:
-            found.append(name)
-    return found
+            unneeded.append(name)
+    return unneeded
 
 
 def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
@@ -191,5 +198,5 @@ def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
         candidate for candidate in newest.kept if candidate.milestone or candidate in must_stay
     )
     newest = msgspec.structs.replace(newest, kept=kept)
-    delete_stored(blobs, _old_versions(blobs, newest, newest))
+    delete_stored(blobs, _old_versions(blobs, newest, oldest=newest))
     return newest
