@@ -116,11 +116,13 @@ def is_silence_explained(poll: Poll) -> bool:
 
 def json_summary(poll: Poll, name: str) -> dict[str, Any]:
     """The `RunSummary` of the run called `name`, as a dictionary for JSON."""
-    status, account = poll.status, account_in(poll.status)
+    status = poll.status
+    account = account_in(status)  # has each site's share of the training
     health: HealthStatus = status.get("health", {})
+    # A silent syncer's last verdict is stale, unless the run is at rest (ended or suspended).
     if not (poll.answers or is_at_rest(poll.status) or is_silence_explained(poll)):
         health = {**health, "state": "unknown", "why": poll.why}
-    traffic = status.get("counts", {})
+    traffic = status.get("counts", {})  # "in" and "out" are as the syncer sees them
     is_in_steps = bool(status.get("budget_steps"))
     is_length_known = status.get("length") != "unknown"
     run = RunSummary(

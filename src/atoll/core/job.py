@@ -11,8 +11,13 @@ batches of 8, an accumulation of 4 and 100 steps:
     3       2              16                  200     3 doesn't divide 4
     4       1              8                   400
 
-That works for a *trainer*, which Atoll can reconfigure and stop. A plain *loop* runs to its own end
-(`Job.ends_itself`), so each site trains on a slice of every batch instead.
+That works for a *trainer*, whose accumulation and length Atoll can change. A plain *loop* has both
+built in (`Job.ends_itself`), so each site trains on a slice of every batch instead:
+
+    the job     the run's length   the work is divided by   the training ends
+    a trainer   any                the accumulation         when the run says so
+    a loop      the job's          slices of each batch     at the loop's own end
+    a loop      set by the user    stopping the loop early  when the run says so
 
 The user can also divide the work with *placeholders* in a site's command, which Atoll replaces
 before the script starts: `{batch:N}` with a smaller batch size, and `{length:N}` with a shorter
@@ -26,7 +31,7 @@ The syncer adds what changes while the run goes on: the factor for the learning 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders, division_of
@@ -35,13 +40,14 @@ from atoll.core.settings import LARGEST_BUDGET, Training
 MIN_SLICE_SAMPLES = 2
 """With one sample, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
 
-BatchRule = Literal[
-    # How the work is divided:
+HowDivided = Literal[
     "divided",  # the accumulation is divided
     "sliced",  # the site trains on a slice of every batch
     "marked",  # a `{batch:N}` placeholder has divided the batch
     "shortened",  # a `{length:N}` placeholder has divided a loop's length
-    # Or why the batch stays whole:
+]
+"""The ways to divide a job's work among the sites."""
+WhyWhole = Literal[
     "alone",  # the run has one site
     "turned_off",  # by `divide_batch = false`
     "reinforcement",  # reinforcement learning keeps its batch
@@ -53,8 +59,11 @@ BatchRule = Literal[
     "no_loader",  # the loop has no loader whose batches Atoll can slice
     "too_small",  # the batch is too small for two slices
 ]
-"""What happens to a site's batch. The values are stored in the run's log."""
+"""The reasons why a site keeps its whole batch."""
+BatchRule = Literal[HowDivided, WhyWhole]
+"""One or the other, for one site. The values are stored in the run's log."""
 PLACEHOLDER_RULES: tuple[BatchRule, ...] = ("marked", "shortened")
+"""The rules under which only placeholders divide the work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,8 +124,9 @@ class Job:
     has_fixed_accumulation: bool = False
     """Whether the trainer can't be given another accumulation."""
     ends_itself: bool = False
-    """Whether the loop has to run to its own end, and can't be stopped or made longer. Then `steps`
-    may be an estimate, and the site trains on a slice of every batch."""
+    """Whether this is a plain loop, whose length Atoll can't change. Then `steps` may be an
+    estimate. Unless the user has given the run a length, the run waits for the loop's own end, and
+    the site trains on a slice of every batch if it can."""
     least_rows: int = MIN_SLICE_SAMPLES
     """The fewest samples that such a slice may have."""
     learning_rate: float = 0.0
@@ -187,27 +197,19 @@ class Assignment:
     scales_rate: bool = True
     """Whether the run may scale the learning rate. It only does so for a fine-tune."""
     ends_itself: bool = False
-    """Whether the run waits for the loop's own end. Otherwise the run ends the loop."""
+    """Whether the run waits for the loop's own end. Otherwise the run ends the loop. This is
+    `Job.ends_itself`, except that it is False if the user has given the run a length."""
 
 
 def assign(job: Job, run: RunRules) -> Assignment:
     """What a site with this job does in this run. This is a pure function."""
     rule = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
-    # The batch shrinks by two factors: a placeholder's, and then that of the accumulation.
-    by_placeholder = run.placeholders.division
-    by_accumulation = 1
-    if rule == "divided":  # by its largest divisor that doesn't exceed the number of sites
-        by_accumulation = division_of(job.accumulation, run.num_sites // by_placeholder)
+    by_accumulation = _accumulation_divisor(job, run) if rule == "divided" else 1
     accumulation = job.accumulation // by_accumulation
-    batch_size = job.data.batch_size
-    if not batch_size and job.accumulation * by_placeholder > 1:
-        # Steps of an unknown size (0) all count the same. That would be wrong if the batch is
-        # divided, so count a batch as one sample.
-        batch_size = 1
     return Assignment(
         accumulation=accumulation,
-        division=by_accumulation * by_placeholder,
-        step_size=batch_size * max(1, job.replicas) * accumulation,
+        division=by_accumulation * run.placeholders.division,
+        step_size=_step_size(job, run, accumulation),
         steps=min(LARGEST_BUDGET, _steps_without_help(job, run, rule, accumulation)),
         batch=rule,
         reading=_reading(job, rule),
@@ -216,10 +218,40 @@ def assign(job: Job, run: RunRules) -> Assignment:
     )
 
 
+def _num_sites_left(run: RunRules) -> int:
+    """Among how many sites the batch is still to be divided, after a placeholder has done its part.
+
+    With 4 sites and a batch that `{batch:2}` has halved, that is 2.
+    """
+    return run.num_sites // run.placeholders.division
+
+
+def _accumulation_divisor(job: Job, run: RunRules) -> int:
+    """The largest divisor of the job's accumulation that doesn't exceed `_num_sites_left`."""
+    return division_of(job.accumulation, _num_sites_left(run))
+
+
+def _step_size(job: Job, run: RunRules, accumulation: int) -> int:
+    """The value of `Assignment.step_size` for a site with this accumulation."""
+    batch_size = job.data.batch_size
+    may_be_divided = job.accumulation * run.placeholders.division > 1
+    if not batch_size and may_be_divided:
+        # With a size of 0 (unknown), the syncer would count a divided step as much as a whole one.
+        # So count a batch as one sample.
+        batch_size = 1
+    return batch_size * max(1, job.replicas) * accumulation
+
+
 def _steps_without_help(job: Job, run: RunRules, rule: BatchRule, accumulation: int) -> int:
     """The steps that this site would need for all of the work, with this accumulation.
 
     Placeholders have changed the command before the job was read from it, so that is undone here.
+    With 4 sites:
+
+        the user's command                        the job's steps   the result
+        a loop      --steps {length:500}          125               500, the shares of 4 sites
+        a trainer   --batch {batch:8} --steps 50  50                200, as a batch is 4x smaller
+        a trainer   --batch {batch:8} --epochs 1  the epoch's       the same
     """
     steps = job.steps_with(accumulation)
     if job.ends_itself and rule in PLACEHOLDER_RULES:
@@ -244,12 +276,15 @@ def _reading(job: Job, rule: BatchRule) -> Literal["own", "leased", "interleaved
 
 def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
     """The batch rule for a trainer: divide its accumulation, unless something prevents that."""
-    if run.placeholders.division > 1:
-        # With 4 sites and a batch that a placeholder has halved, the accumulation is halved too.
-        num_sites = run.num_sites // run.placeholders.division
-        remaining = replace(run, num_sites=num_sites, placeholders=NO_PLACEHOLDERS)
-        return "divided" if _rule_for_trainer(job, remaining) == "divided" else "marked"
-    if run.num_sites == 1:
+    obstacle = _why_accumulation_stays(job, run)
+    if obstacle is None:
+        return "divided"
+    return "marked" if run.placeholders.division > 1 else obstacle
+
+
+def _why_accumulation_stays(job: Job, run: RunRules) -> WhyWhole | None:
+    """Why a trainer's accumulation can't be divided; None if it can."""
+    if _num_sites_left(run) == 1:
         return "alone"
     if not run.divide_batch:
         return "turned_off"
@@ -259,7 +294,7 @@ def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
         return "offloaded"
     if job.has_fixed_accumulation:
         return "fixed"
-    return "divided" if division_of(job.accumulation, run.num_sites) > 1 else "no_divisor"
+    return None if _accumulation_divisor(job, run) > 1 else "no_divisor"
 
 
 def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:

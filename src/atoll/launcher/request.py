@@ -8,6 +8,9 @@ settings (`config/run_folder.py`).
 A *place* (`on` in the run file) is a machine or cluster, such as "ssh://me@box". An *invite* has
 the syncer's address and credentials. The folder gets one when its run is created, so a folder with
 an invite holds an existing run. The run's *log* is the syncer's state, including the model.
+
+A new run may continue from an *earlier model*, which was fetched from another run. The *note*
+beside that model says how far the other run got (`earlier_model.py`).
 """
 
 from __future__ import annotations
@@ -86,18 +89,27 @@ class LaunchRequest:
             return Path(self.folder.earlier_model.read_text(encoding="utf-8"))
         return self.earlier_model
 
+    @property
+    def _has_saved_settings(self) -> bool:
+        """Whether the folder records the settings that an existing run has been using."""
+        return self.folder.resolved.exists()
+
     def render(self) -> str:
         """The scripts or job descriptions that would be submitted. This contacts no machine."""
         places = Places(self.file.name, self.folder)
-        best_host = syncer_candidates(self.file, places)[0]
-        default = places[best_host.on].syncer_on
-        # The user's choice, or else where the syncer has run before, or else beside the best site.
-        place = self.file.syncer.on or dict(recorded_places(self.folder)).get(SYNCER, default)
-        _, parts = self.settings_and_parts(places, place)
+        _, parts = self.settings_and_parts(places, self._likely_syncer_place(places))
         return "\n".join(
             f"# ======== {part.name} on {part.table.on}\n{places[part.table.on].render(part)}"
             for part in parts
         )
+
+    def _likely_syncer_place(self, places: Places) -> str:
+        """The user's choice, or else where the syncer has run before, or else beside a site."""
+        best_site = syncer_candidates(self.file, places)[0]
+        beside_best_site = places[best_site.on].syncer_on
+        if self.file.syncer.on:
+            return self.file.syncer.on
+        return dict(recorded_places(self.folder)).get(SYNCER, beside_best_site)
 
     def settings_and_parts(
         self, places: Places, syncer_place: str
@@ -109,7 +121,7 @@ class LaunchRequest:
         syncer, settings = self._syncer_and_settings(places, syncer_place)
         if settings.service.ray and not self.store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
-        if self.store and not is_bucket(self.store):
+        if self.store and not is_bucket(self.store):  # a shared folder, which all parts must mount
             for table in (syncer, *self.file.sites):
                 if not places[table.on].sees_folders:
                     who = f"{table.name} ({table.on})"
@@ -121,8 +133,7 @@ class LaunchRequest:
     ) -> tuple[SiteTable, SyncerSettings]:
         """The completed [syncer] table, and the run file's settings with what Atoll adds."""
         file, folder = self.file, self.folder
-        # The settings that an existing run has been using; None for a new run.
-        saved = read_run_file(folder.resolved) if folder.resolved.exists() else None
+        saved = read_run_file(folder.resolved) if self._has_saved_settings else None
         syncer = syncer_table(file, places, syncer_place)
         default_port = parse_address(syncer.address).port if syncer.address else free_port()
         # An existing run keeps its expected number of sites. With 0, the file's sites count.
@@ -168,8 +179,10 @@ class LaunchRequest:
     def check_folder(self) -> None:
         """Raise SettingsError unless the folder is free, or has a run that this file resumes."""
         if not self.folder.invite.exists():
-            if not self.folder.earlier_ids:  # a rescued run has files here, but no invite yet
-                refuse_taken(self.folder.root, "--dir")
+            # A run that has lost its log starts again under a new ID, so it lacks an invite too.
+            has_lost_log = bool(self.folder.earlier_ids)
+            if not has_lost_log:
+                refuse_taken(self.folder.root, option="--dir")  # unless it is absent or empty
             return
         root, invite = self.folder.root, invite_at(self.folder.invite)
         if invite.run != self.file.name:
@@ -212,13 +225,13 @@ class LaunchRequest:
         """Create the run's folder on this machine, or bring it up to date."""
         folder = self.folder
         address = syncer.table.address  # empty unless the user has set one in [syncer]
-        # A run with a store has the port 0, and doesn't use this address.
+        # A run with a store has the port 0. Its address is never used, so 1 is only a filler.
         addresses = [parse_address(address) if address else Address(LOOPBACK, syncer.port or 1)]
         has_tls = not self.store and (has_remote_parts or bool(address))
         if not folder.invite.exists():  # a new run: create its keys and its invite
             folder.create_keys(self.file.name, [] if self.store else addresses, has_tls, self.store)
-        if folder.resolved.exists():  # the run has saved settings: check the new ones against them
-            resume_run(folder, settings)
+        if self._has_saved_settings:
+            resume_run(folder, settings)  # saves the new ones, or raises if a change is forbidden
         else:
             folder.save_settings(settings)
         if has_tls:  # an existing run may have been local so far, or had another address
@@ -227,7 +240,7 @@ class LaunchRequest:
         delete_file(folder.fetched_flag)  # the run will have a newer model than `down` fetched
         if self.earlier_model is not None:
             self._record_earlier_model(self.earlier_model)
-        if folder.root.parent == RUNS:
+        if folder.root.parent == RUNS:  # the default location, and not the user's own --dir
             write_whole(folder.root / ".gitignore", "*\n")  # it has the run's keys
         if self.text:
             write_whole(folder.run_file, self.text)
@@ -249,7 +262,8 @@ class LaunchRequest:
         """Record the model that the run continues from, and an unfinished run's time and cost."""
         write_whole(self.folder.earlier_model, str(model.absolute()))
         note = read_note(model)
-        has_account = bool(note.account.at)  # `at` is the time up to which it counts; 0 if empty
+        # An account has a run's time and cost up to the time `at`, which is 0 if it is empty.
+        has_account = bool(note.account.at)
         if has_account and note.share_done < 1:  # so that the summary covers the whole run
             account = msgspec.json.encode(note.account.continued_at(time.time()))
             write_whole(self.folder.earlier_account, account.decode())

@@ -42,18 +42,20 @@ from atoll.launcher.scripts import function_call, program
 class Ssh(ShellEngine):
     """Runs parts on one machine, or on several as one site. `Engine` documents the methods."""
 
-    is_always_paid = True
+    is_always_paid = True  # the machines cost money even while they are idle
     loses_site_files = False
-    takes_tunnels = True
+    takes_tunnels = True  # sites anywhere can reach a syncer here
     divides_gpus = True
-    supported_keys = ("folder",)
+    supported_keys = ("folder",)  # of the run file's engine-specific settings
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        """`on` is the place in the run file, such as "ssh://me@a,me@b". `run` names the run."""
         logins = on.partition("://")[2].split(",")
         # To `Shell`, an empty login means this machine. "?" makes it report an invalid login.
         super().__init__(on, run, folder, [login or "?" for login in logins])
         self.num_machines = len(logins)
         self.syncer_on = f"ssh://{self._first_shell.login}"
+        """Where a syncer that accompanies this site runs: on its first machine."""
         self._key_comment = f"atoll:{run}"
         """Ends the run's line in `authorized_keys`, so that `remove` can find that line."""
 
@@ -63,7 +65,8 @@ class Ssh(ShellEngine):
         gpus_of_nodes = [
             Gpus.listed_in(shell.run(program("list_gpus.sh"))) for shell in self._shells
         ]
-        return share_gpus(parts, min(gpus_of_nodes, key=lambda gpus: len(gpus.names)))
+        fewest_gpus = min(gpus_of_nodes, key=lambda gpus: len(gpus.names))
+        return share_gpus(parts, fewest_gpus)  # all nodes get the same variables
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         super().prepare(part, work)

@@ -120,7 +120,7 @@ class _AttachedSite(Site):
         """The internals of the joined learner."""
         return self._runtime
 
-    def _leave_if_told(self) -> None:
+    def _exit_if_stopped_early(self) -> None:
         """Do nothing. Here `Site` exits a supervised process that is told to stop before the run's
         end. With `attach`, the script's code after the `with` block decides what to save.
         """

@@ -15,9 +15,6 @@ trainer builds its loop, while the model may only exist later.
 Calling `assign` is optional. Without it, the site has no *plan* (a job with its assignment), and
 keeps its own batch. The *supervisor* is `atoll run`, which restarts a crashed site. An *unedited
 loop* is a script without any call to Atoll, for which `unedited/any_loop.py` subclasses `Site`.
-
-The imported module `site` isn't this file. It is how a training process talks to its supervisor:
-the environment variables that it gets, and the events that it reports.
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from atoll.common.protocol import site
+from atoll.common.protocol import site as supervisor
 from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.protocol.limits import LONGEST_REMARK
 from atoll.core.batch_slices import WHOLE
@@ -109,8 +106,8 @@ class Site:
         """For an unedited loop: what Atoll has guessed about the job, for display."""
         self._placeholders = NO_PLACEHOLDERS
         """What the launcher has put in for placeholders in the command, such as `{batch:8}`."""
-        self._finds_loader = False
-        """Whether the dealer finds the training loader by itself. An unedited loop sets this."""
+        self._is_unedited_loop = False
+        """An unedited loop sets this. It never calls `share`: the dealer finds its loader."""
         self._best_path = ""
         """The path that was last passed to `note_best`."""
         self._reset_loop_state()
@@ -135,6 +132,11 @@ class Site:
         """Whether `join` has succeeded. A trainer may evaluate or log before that."""
         return hasattr(self, "learner")
 
+    @property
+    def _is_first_replica(self) -> bool:
+        """Whether this process belongs to the first of the site's data-parallel replicas."""
+        return self._runtime.data_group.group == 0
+
     # ------------------------------------------------------------ before the loop
 
     @short_traceback
@@ -143,14 +145,15 @@ class Site:
         computes anything from its gradient accumulation. It waits for the syncer, and may raise
         `JoinError`.
         """
-        site.refuse_second_training()
+        supervisor.refuse_second_training()
         check_job(job)
         self._terms = terms = terms_of(self._invite, self._name, self._options)
         self.job = completed_job(job, terms, self._options)
-        self._placeholders = Placeholders.from_text(os.environ.get(site.MARKS, ""))
-        # `{length:N}` has shortened the training, but only a loop that Atoll can't stop needs that.
+        placeholders_text = os.environ.get(supervisor.MARKS, "")  # set by `atoll up` or `atoll run`
+        self._placeholders = Placeholders.from_text(placeholders_text)
+        # `{length:N}` is only for a plain loop, whose length Atoll can't change by itself.
         if self._placeholders.is_shortened and not job.ends_itself:
-            site.refuse(LENGTH_TWICE)
+            supervisor.refuse(LENGTH_TWICE)
         self.assignment = assign(self.job, replace(terms.rules, placeholders=self._placeholders))
         return self.assignment
 
@@ -181,10 +184,9 @@ class Site:
         self._reset_loop_state()
 
         # Observe what the model receives. Only the first data-parallel process computes checksums.
-        group = self._runtime.data_group
-        is_first_replica = group.group == 0
-        checksum_key = self._runtime.terms.checksum_key if is_first_replica else ""
-        self._inputs = Inputs(checksum_key, self.job.replicas if plan else group.num_groups)
+        checksum_key = self._runtime.terms.checksum_key if self._is_first_replica else ""
+        num_replicas = self.job.replicas if plan else self._runtime.data_group.num_groups
+        self._inputs = Inputs(checksum_key, num_replicas)
         self._forwards = Forwards(self._runtime, self._inputs)
         self._division_check = DivisionCheck(self._plan.job, self._placeholders)
 
@@ -201,6 +203,7 @@ class Site:
         self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
         num_sites = self._terms.protocol.M
         advice = placeholder_advice(self.job, self.assignment, num_sites)
+        # Texts for the user: Atoll's guesses, notes on the site's output files, and that advice.
         remarks = Remarks(self._guesses, output_remarks.as_text(), advice[:LONGEST_REMARK])
         return Plan(self.job, self.assignment, remarks)
 
@@ -254,35 +257,40 @@ class Site:
         """
         self._num_steps += 1
         self._check_step()
-        self._observe_step()
-        counted_tokens = self._counted_tokens()
+        self._record_inputs()
+        counted_tokens = self._take_token_count()
         loss = self._forwards.loss if loss is None else loss
         self._must_stop = not self.learner.step(
             tokens=tokens or counted_tokens, loss=loss, applied=applied
         )
         if self._must_stop:
-            self._leave_if_told()
+            self._exit_if_stopped_early()
         self._dealer.stepped()
         self._streams.stepped()
         return not self._must_stop
 
-    def _observe_step(self) -> None:
+    def _record_inputs(self) -> None:
         """Record what the model received in this step, for the next report to the syncer."""
-        seat = self._streams.current_seat
-        # Sites in different epochs may well have the same batches, so salt the checksums.
-        salt = str(seat.start if seat else self._dealer.epoch)
-        shapes = self._inputs.end_step(salt)
+        stream = self._streams.current_seat  # this site's reader of a stream; None without one
+        # Sites may well have the same batches in different epochs, or if they have started at
+        # different positions of a stream. The salt makes those checksums differ.
+        salt = str(stream.start if stream else self._dealer.epoch)
+        input_shapes = self._inputs.end_step(salt)
         # Check that the inputs shrink when the site trains on a slice of each batch. That needs a
         # first step with whole batches to compare with, which only an unedited loop has.
-        is_sliced = self._finds_loader and self._runtime.run_progress.part != WHOLE
-        self._division_check.stepped(shapes, is_sliced, self._dealer.num_drawn_early)
+        batch_slice = self._runtime.run_progress.part
+        is_sliced = self._is_unedited_loop and batch_slice != WHOLE
+        self._division_check.stepped(
+            input_shapes, is_sliced, num_prefetched=self._dealer.num_drawn_early
+        )
         self._dealer.slicer.stepped()
         received = self._inputs.received._replace(
-            stream_position=seat.position if seat else 0, sliced=self._dealer.slicer.progress
+            stream_position=stream.position if stream else 0,
+            sliced=self._dealer.slicer.progress,
         )
         self._runtime.note_inputs(received)
 
-    def _counted_tokens(self) -> int:
+    def _take_token_count(self) -> int:
         """Return the tokens counted since the last step, and reset the count."""
         tokens, self._step_tokens = self._step_tokens, 0
         return tokens + self._forwards.end_step()
@@ -296,10 +304,19 @@ class Site:
             raise self._adapter_error("the trainer went on after `step` had returned False")
         if self._pause is not None:
             raise self._adapter_error("the trainer took a step during a `pause`")
-        # By its first step, the loop must have drawn samples from the loader given to `share`.
-        must_have_read = self._num_steps == 1 and not (self._finds_loader or self.learner.why_over)
-        if must_have_read and self._runtime.ignores_leases:
+        if self._num_steps == 1:
+            self._check_loader_was_read()
+        self._check_accumulation(num_batches)
+
+    def _check_loader_was_read(self) -> None:
+        """Raise if the first step hasn't drawn its samples from the loader given to `share`."""
+        if self._is_unedited_loop or self.learner.why_over:  # no `share`, or the training is over
+            return
+        if self._runtime.ignores_leases:  # the run has assigned samples, but none were drawn
             raise self._adapter_error(NOT_READ)
+
+    def _check_accumulation(self, num_batches: int) -> None:
+        """Raise if the steps keep having more batches than assigned. This one had `num_batches`."""
         assigned = self.assignment.accumulation
         # Only check a trainer whose accumulation was lowered, since it may have ignored that.
         is_oversized = num_batches > assigned and assigned < self.job.accumulation
@@ -312,17 +329,17 @@ class Site:
         wouldn't help, so this also tells the supervisor.
         """
         if self._library is not None:
-            return self._library.changed(how)
-        site.report(Refused(how))
+            return self._library.changed(how)  # names its version, and tells the supervisor
+        supervisor.report(Refused(how))
         return JoinError(how)
 
-    def _leave_if_told(self) -> None:
+    def _exit_if_stopped_early(self) -> None:
         """Exit the process if it is supervised, and its loop stops before the run has ended.
         Otherwise the script would go on to save or publish an unfinished model.
         """
-        if site.is_supervised() and not self.learner.has_ended:
+        if supervisor.is_supervised() and not self.learner.has_ended:
             self.learner.close(is_done=False)
-            raise SystemExit(site.TOLD_TO_STOP)
+            raise SystemExit(supervisor.TOLD_TO_STOP)
 
     def pause(self, what: str = "evaluation") -> None:
         """Call this before the trainer evaluates or saves. The model then has the merged weights
@@ -354,7 +371,7 @@ class Site:
         if path != self._best_path and math.isfinite(float(loss)):
             relative = os.path.relpath(path)
             reported = path if relative.startswith("..") else relative
-            site.tell_supervisor("best", f"{float(loss)} {reported}")
+            supervisor.tell_supervisor("best", f"{float(loss)} {reported}")
         self._best_path = path
 
     @property
@@ -408,27 +425,32 @@ class Site:
             if runtime.has_ended:  # the whole run is over
                 runtime.close()
                 return
-            self.pause("saving")
-        # The model now has the weights to keep, but `close` has to send this learner's own work.
-        # `merged` saves the weights to keep, `resume` brings back the learner's own, and the end of
-        # the block restores the saved ones.
-        with runtime.merged("saving"):
-            self.resume()
-            runtime.close()
+            self.pause("saving")  # loads the merged weights
+        self._close_and_restore_weights()
         if not was_told_to_stop:
             self._after_early_end(keep_weights)
+
+    def _close_and_restore_weights(self) -> None:
+        """Close the learner, and leave the model with the weights that it has during the `pause`.
+
+        Closing sends this site's last work, so it needs the site's own weights in between.
+        """
+        with self._runtime.merged("saving"):  # saves the paused model, and restores it at the end
+            self.resume()  # brings back the site's own weights
+            self._runtime.close()
 
     def _after_early_end(self, keep_weights: bool) -> None:
         """The loop has ended before the run. If the sites' loops decide when the run ends, wait for
         the final model, or at least tell the syncer.
         """
         terms, runtime = self._terms, self._runtime
-        # A run with its own budget goes on without this site, and a guest has no say in the end.
+        # A run with its own length goes on without this site. An untrusted site (a guest) has no
+        # say in the end.
         if terms is None or terms.has_length or terms.is_guest:
             return
         if self.assignment.ends_itself and not keep_weights and count_processes() == 1:
             install_final_model(runtime, self._local, self._invite, self._options)
-        elif not site.is_supervised() and runtime.data_group.group == 0:
+        elif not supervisor.is_supervised() and self._is_first_replica:
             # A supervisor would do this when the command exits.
             tell_loop_has_ended(runtime, self._invite)
 
@@ -437,7 +459,7 @@ def _with_checkpoint_in(folder: str, options: SiteOptions) -> SiteOptions:
     """Keep the site's copy of the model inside the trainer's output `folder`, unless another place
     is configured. Hugging Face's Trainer doesn't push subfolders whose names start with _.
     """
-    has_place = options.checkpoint or os.environ.get(site.CHECKPOINT)
+    has_place = options.checkpoint or os.environ.get(supervisor.CHECKPOINT)
     if has_place or not folder or "://" in folder:  # not a local disk
         return options
     return replace(options, checkpoint=Path(folder, "_atoll"))

@@ -64,7 +64,7 @@ class _GuessedSite(Site):
     def __init__(self, guesses: str) -> None:
         super().__init__()
         self._guesses = guesses
-        self._finds_loader = True
+        self._is_unedited_loop = True
 
     @property
     def runtime(self) -> LearnerRuntime:
@@ -87,11 +87,11 @@ class _GuessedSite(Site):
         if self._dealer.slicer.has_sliced and is_script_error:
             log.warning(CRASHED_ON_SLICES)
 
-    def _counted_tokens(self) -> int:
+    def _take_token_count(self) -> int:
         """At least 1. If a loop only calls submodules, no tokens are seen, and all steps count
         equally.
         """
-        return super()._counted_tokens() or 1
+        return super()._take_token_count() or 1
 
 
 class AnyLoop:

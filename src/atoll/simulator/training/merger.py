@@ -157,7 +157,9 @@ class FragmentMerger:
         ordered = sorted(pseudo_gradients, key=lambda each: each.name)  # for reproducible sums
         numel = self.fragment.numel
         outer = self.settings.outer.at(state.version + 1)  # the settings for this merge
-        site_tiles = [self._tiled(decode(each.codec, each.payload, numel)) for each in ordered]
+        site_tiles = [
+            self._split_into_tiles(decode(each.codec, each.payload, numel)) for each in ordered
+        ]
         claims = [each.claim for each in ordered]
         sums = self._measure_for_trust_checks(state, site_tiles, outer)
         verdict = judge(self._fragment_number, numel, claims, sums, self._history, outer)
@@ -208,7 +210,7 @@ class FragmentMerger:
             momentum_squares=last_step_squares / outer.lr**2,
         )
 
-    def _tiled(self, flat: Tensor) -> list[Measured]:
+    def _split_into_tiles(self, flat: Tensor) -> list[Measured]:
         """Split a fragment's flat values into fp32 tiles."""
         try:
             files = [TileFile.of("fp32", packed(tile, flat)) for tile in self.tiles]
@@ -234,7 +236,7 @@ class FragmentMerger:
         values = state.published.values.clone()
         momentum = tuple(map(torch.clone, state.momentum))
         changes: list[Measured] = []
-        for group in self._groups():
+        for group in self._tile_groups():
             if group[0].is_buffer:
                 tile = group[0]
                 files = [tiles[tile.number].file for tiles in site_tiles]
@@ -254,6 +256,6 @@ class FragmentMerger:
         digest = version_digest(state.published.digest, digests)
         return FragmentState(Published(state.version + 1, digest, values), momentum, tuple(changes))
 
-    def _groups(self) -> list[list[Tile]]:
+    def _tile_groups(self) -> list[list[Tile]]:
         """The fragment's tiles in the groups that are merged together, such as a matrix's tiles."""
         return [list(tiles) for _, tiles in groupby(self.tiles, lambda tile: tile.group)]

@@ -74,7 +74,10 @@ class OwnMerger(FragmentMerger):
         return super().initial(values)
 
     def _adjust_step(self, step: Step) -> Step:
-        """Merge here, and return a step whose only pseudo-gradient is the result."""
+        """Merge here, and return a step whose only pseudo-gradient is the result.
+
+        `FragmentMerger` calls this hook in each merge, before it applies the step.
+        """
         if self._merge is None:
             change = self._merge_by_rule(step)
         else:
@@ -83,9 +86,8 @@ class OwnMerger(FragmentMerger):
         if self._outer is not None:
             change = self._run_optimizer(self._outer, change)
             outer_settings = PLAIN_STEP  # Atoll's optimizer only passes the change on
-        return Step(
-            outer_settings, "mean", [TiledPseudoGradient(self._tiled(change), coefficient=1.0)]
-        )
+        result = TiledPseudoGradient(self._split_into_tiles(change), coefficient=1.0)
+        return Step(outer_settings, rule="mean", pseudo_gradients=[result])
 
     def _run_optimizer(self, optimizer: Optimizer, merged: Tensor) -> Tensor:
         """Take a step with the merged pseudo-gradient. Returns how the flat values have changed."""
@@ -101,8 +103,8 @@ class OwnMerger(FragmentMerger):
         Atoll's code merges and steps in one go, so this asks it for an uncompressed plain step.
         """
         change = torch.zeros(self.fragment.numel)
-        for group in self._groups():
-            if group[0].is_buffer:
+        for group in self._tile_groups():  # tiles that are merged together, such as a matrix
+            if group[0].is_buffer:  # the base class averages buffers, without an outer step
                 continue
             merged = step.merged_tiles(group)
             for index, tile in enumerate(group):

@@ -91,22 +91,27 @@ def guard(
     observer_pass = issue(secret, ANYBODY, Role.OBSERVER)  # for requests that need no pass
 
     async def check(request: web.Request) -> None:
-        """Check the request's pass. Then lift the limits on an unauthenticated
-        connection: its deadline, and the quota of bytes that are parsed.
+        """Authenticate the sender, lift the limits on its connection, and authorize the request.
+
+        Until then, a connection has a deadline, and a quota of bytes that are parsed. Raises
+        Refusal if a check fails.
         """
         pass_ = pass_in(request.headers.get("Authorization", ""), secret)
-        match = request.match_info
+        match = request.match_info  # the values of the path's placeholders
         request[PASS] = pass_
-        await checks.check_pass(pass_, learner_of(request), request.transport, price_of(match))
-        connections.admit(request.protocol)
+        rate_limit_charge_s = price_of(match)  # a guest that is over its limit waits in the check
+        await checks.check_pass(pass_, learner_of(request), request.transport, rate_limit_charge_s)
+
+        connections.admit(request.protocol)  # removes the deadline
         allowance = checks.allowance(pass_)
-        if allowance is None:
+        if allowance is None:  # a trusted sender
             handler_of(request).set_quota(sys.maxsize)
         else:  # a guest may send this body, and the head of its next request
             request[ALLOWANCE] = allowance
             handler_of(request).set_quota((request.content_length or 0) + HEAD_BYTES)
-        protocol = request.headers.get(PROTOCOL_HEADER)
-        checks.check_request(pass_, request.method, request.path, match, protocol)
+
+        protocol_version = request.headers.get(PROTOCOL_HEADER)
+        checks.check_request(pass_, request.method, request.path, match, protocol_version)
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
