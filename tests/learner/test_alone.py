@@ -81,7 +81,7 @@ def test_reconnecting_in_time_resets_the_limit(syncer: ScriptedSyncer) -> None:
     for number in (1, 2):
         syncer.cut_all()
         steps_until(learner, lambda _, n=number: num_reconnects(syncer) == n)  # type: ignore[misc]
-        steps_until(learner, lambda _: learner._runtime._processes.driver._lost_s == NEVER)
+        steps_until(learner, lambda _: learner._runtime._processes.driver._link_lost_at_s == NEVER)
     assert learner.step(tokens=10) and not learner.why_over and not learner.is_alone
     learner.close(0.0)
 

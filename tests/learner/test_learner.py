@@ -462,7 +462,7 @@ def test_packets_that_waited_while_the_link_was_down_are_not_called_lost(
     known = driver._packets._progress
     known |= {sock: each._replace(since_s=-math.inf) for sock, each in known.items()}
     syncer.cut_all()
-    steps_until(learner, lambda: driver._lost_s < math.inf)
+    steps_until(learner, lambda: driver._link_lost_at_s < math.inf)
     driver._poll_at_s = 0.0
     steps_until(learner, lambda: driver._poll_at_s > 0.0)
     assert not driver.core.state.troubles

@@ -140,12 +140,12 @@ def _write(
     * the run's log (the syncer's saved state), if this machine can read it
     * otherwise, the syncer's machine or a site's copy of the model
     """
-    from atoll.launcher.earlier_model import NOTE, fetched_parameters
+    from atoll.launcher.earlier_model import NOTE_FILE, fetched_parameters
     from atoll.launcher.model.export import export_run, write_model
     from atoll.launcher.model.parameters import NotPublishedError
     from atoll.launcher.model_search import found_model
 
-    is_fetched_model = (run / NOTE).exists()  # `atoll down` puts this file beside the weights
+    is_fetched_model = (run / NOTE_FILE).exists()  # `atoll down` puts it beside the weights
     if is_fetched_model:
         if snapshot is not None or fp32:
             raise SettingsError(f"{run} only has the fetched weights: export them as they are")

@@ -31,7 +31,7 @@ from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
 from atoll.launcher.down_model import ExportOptions
-from atoll.launcher.earlier_model import NOTE, last_fetched, record_new_start
+from atoll.launcher.earlier_model import NOTE_FILE, last_fetched, record_new_start
 from atoll.launcher.experiment import Experiment, experiment_of, saved_experiment
 from atoll.launcher.found_run import found_run
 from atoll.launcher.health import REPEAT
@@ -70,7 +70,8 @@ def continue_or_start(source: RunSource, stated: EarlierRunChoice, as_json: bool
     """
     file, folder = source.file, source.folder
     choice, experiment = _choose(source, stated)
-    if choice is EarlierRunChoice.NEW and folder.invite.exists():
+    has_earlier_run = folder.invite.exists()  # a run gets its invite when it is created
+    if choice is EarlierRunChoice.NEW and has_earlier_run:
         _take_down_earlier(file, folder, as_json)
 
     request = LaunchRequest(
@@ -78,13 +79,15 @@ def continue_or_start(source: RunSource, stated: EarlierRunChoice, as_json: bool
         folder,
         source.text,
         experiment=experiment,
-        # Only the option agrees in advance to give up a lost syncer's state (`up_launch.py`).
-        # An answer to the question about a changed experiment doesn't.
+        # If the syncer's state (its log) is lost, --continue agrees to go on from a site's copy of
+        # the model. Answering "continue" about a changed experiment doesn't agree to that.
         may_lose_log=stated is EarlierRunChoice.CONTINUE,
         repeat=_how_to_repeat(stated),
     )
-    run_exists = bool(folder.run_ids)
-    if run_exists:
+    # Look again, as the run may just have been taken down. Its IDs count here, not its invite: a
+    # run that is being rescued after losing its log has earlier IDs, but may have no invite yet.
+    has_run_to_resume = bool(folder.run_ids)
+    if has_run_to_resume:
         return replace(request, continues=choice is EarlierRunChoice.CONTINUE)
     if choice is EarlierRunChoice.CONTINUE:
         # `atoll down` has deleted the run, so a new run starts from the model that it fetched.
@@ -111,7 +114,7 @@ def _choose(source: RunSource, stated: EarlierRunChoice) -> tuple[EarlierRunChoi
 
 
 def _how_to_repeat(stated: EarlierRunChoice) -> str:
-    """The phrase with which messages tell the user how to get back to this run as it is."""
+    """How messages tell the user to get back to this run: "repeat this command (without --new)"."""
     if stated is EarlierRunChoice.UNSTATED:
         return REPEAT
     return f"{REPEAT} (without {'--new' if stated is EarlierRunChoice.NEW else '--continue'})"
@@ -142,10 +145,11 @@ def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> Non
     if earlier_name != file.name:
         raise SettingsError(f"{folder.root} belongs to run {earlier_name!r}: use another --dir")
     # The earlier run may have used a machine that is gone. Unless the new run needs that machine
-    # too, record it as abandoned, so that taking the earlier run down doesn't fail on it.
+    # too, record it as "left off" (dropped from the run), so that `take_down` doesn't fail on it.
     with closing(Places(file.name, folder)) as places:
         survey = PlaceSurvey(places, folder)
-        survey.poll_once(place for _, place in survey.recorded)
+        earlier_places = (place for _part_name, place in survey.recorded)
+        survey.poll_once(earlier_places)
         survey.record_gone_as_left_off(file)
     with found_run(file.name, folder, named_places=[], store="") as found:
         take_down(found, ExportOptions(), discards=False, as_json=as_json)
@@ -154,11 +158,12 @@ def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> Non
 def _fetched_model(name: str) -> Path | None:
     """The model that `atoll down` fetched from this run; None if the run never had a model."""
     model = last_fetched(name)
-    # If `atoll down` has left folders here, the model was probably moved, or its note was deleted.
+    # A fetched model is recognized by `NOTE_FILE` in its folder. If there is none, but `atoll down`
+    # has left folders here, the model was probably moved, or that file was deleted.
     if model is None and any(Path(f"{name}-{what}").exists() for what in ("model", "output")):
         raise SettingsError(
-            f"run {name!r} was taken down, and no folder here has its model with the file {NOTE}: "
-            "move that back or link to it, or remove --continue to start over"
+            f"run {name!r} was taken down, and no folder here has its model with the file "
+            f"{NOTE_FILE}: move that back or link to it, or remove --continue to start over"
         )
     if model is None:
         warn(f"run {name!r} has no model yet, so it starts from the beginning")

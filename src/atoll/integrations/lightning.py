@@ -16,6 +16,14 @@ The callback passes Lightning's hooks on to an `atoll.Site`, its connection to t
 A pause outlasts the hook that begins it, because Lightning validates or saves afterwards. The next
 batch hook ends it, which swaps this site's own weights back in.
 
+The *config* is the Trainer as the script has set it up, for one machine. The callback changes:
+
+    accumulate_grad_batches   to this site's share of it
+    max_epochs, max_steps     kept ahead of the site, as only the run may stop it (`_raise_limits`)
+    current_epoch             advanced to the run's epoch (`on_train_epoch_start`)
+    val_check_batch           set after each batch, to follow the run (`_schedule_validation`)
+    schedulers, logs, bar     follow the run's progress, which counts the work of all sites
+
 `atoll run` adds the callback to an unedited script (`learner/unedited/hooks.py`). It also calls
 `continue_curves` and `move_checkpoints`.
 """
@@ -93,11 +101,11 @@ class AtollCallback(Callback):
         """The epoch of the checkpoint that was loaded, if any."""
         self._resumed_step = 0
         """The `global_step` of that checkpoint."""
-        self._shared_loaders: object = None
+        self._divided_loaders: object = None
         """The trainer's combined loader whose data was last divided with the other sites."""
         self._epoch_schedulers: list[Any] = []
         """The schedulers that count epochs and follow the run's progress."""
-        self._val_check_batch: Any = None
+        self._config_val_check_batch: Any = None
         """The trainer's original `val_check_batch`: the number of batches between validations."""
         self._num_validations = 0
         """How many validations have been due in this epoch."""
@@ -110,7 +118,7 @@ class AtollCallback(Callback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Describe the job to the run, divide the accumulation, and join."""
         check_names(trainer)
-        self._shared_loaders = None
+        self._divided_loaders = None
         move_checkpoints(trainer)  # a default folder has only just been chosen
         self._config_steps = _steps_of(trainer)
         self._config_epochs = max(0, trainer.max_epochs or 0)  # -1 means no limit
@@ -122,8 +130,8 @@ class AtollCallback(Callback):
 
     def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the run, and load its current parameters into the model."""
-        # `steps_done` needs the unit of the job's length. With two optimizers, `global_step` grows
-        # by 2 per update. `max_steps` is in that unit too, but a length in epochs counts updates.
+        # With two optimizers, `global_step` grows by 2 per update. `steps_done` has to count like
+        # the job's length: `max_steps` also counts 2, but a length in epochs counts only 1.
         num_optimizers = max(1, len(trainer.optimizers)) if self._site.job.epochs else 1
         steps_done = self._resumed_step // num_optimizers
         folder = trainer.default_root_dir
@@ -134,7 +142,7 @@ class AtollCallback(Callback):
         def stepped(*_: object) -> None:
             self._has_stepped = True
 
-        self.learner.hooks += [
+        self.learner.hooks += [  # the learner removes these when it closes
             optimizer.register_step_post_hook(stepped) for optimizer in trainer.optimizers
         ]
 
@@ -151,7 +159,8 @@ class AtollCallback(Callback):
     ) -> None:
         """Wraps a logger's `log_metrics` to use the run's step, and to add Atoll's own metrics."""
         run_step, total_steps = self._site.run_step
-        original({**metrics, **self._site.figures}, run_step if total_steps else step)
+        atoll_metrics = self._site.figures
+        original({**metrics, **atoll_metrics}, run_step if total_steps else step)
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -174,7 +183,8 @@ class AtollCallback(Callback):
             is_per_step = config.interval == "step"
             length = self._config_steps if is_per_step else self._config_epochs
             if not is_per_step and not length:  # there is only `max_steps`: convert it to epochs
-                length = self._config_steps * self._site.job.accumulation / _num_batches(trainer)
+                config_batches = self._config_steps * self._site.job.accumulation
+                length = config_batches / _batches_per_epoch(trainer)
             follows_run = atoll.lr_by_progress(config.scheduler, length)
             if follows_run and not is_per_step:
                 self._epoch_schedulers.append(config.scheduler)
@@ -191,9 +201,10 @@ class AtollCallback(Callback):
     def _share_loaders(self, trainer: Trainer) -> None:
         """Make the training loaders yield this site's batches, unless they already do."""
         loaders = trainer.fit_loop._combined_loader  # noqa: SLF001
-        if loaders is not self._shared_loaders:
-            self._shared_loaders, self._val_check_batch = loaders, trainer.val_check_batch
-            # With several loaders, the job describes none, so each is only shuffled per site.
+        if loaders is not self._divided_loaders:
+            self._divided_loaders = loaders
+            self._config_val_check_batch = trainer.val_check_batch
+            # A `Job` can only describe a single loader. Several are only shuffled per site.
             for loader in loaders.flattened:
                 if isinstance(loader, DataLoader):
                     self._site.share(loader)
@@ -216,7 +227,7 @@ class AtollCallback(Callback):
         A step may install new weights. That is only safe now: between two optimizers' steps, as in
         a GAN, a graph may still be waiting for its backward pass.
         """
-        self._site.resume()  # an earlier callback may have saved a checkpoint
+        self._site.resume()  # end the pause, if an earlier callback has saved a checkpoint
         self.learner.show(**trainer.callback_metrics)
         if self._has_stepped:
             self._has_stepped = False
@@ -243,11 +254,11 @@ class AtollCallback(Callback):
         epoch, so it might never reach `val_check_batch`.
         """
         run_epoch = self._site.epoch  # such as 2.25; None if this site counts its own epochs
-        interval = self._val_check_batch
+        interval = self._config_val_check_batch
         counts_across_epochs = trainer.check_val_every_n_epoch is None
         if run_epoch is None or counts_across_epochs or not interval:
             return
-        num_batches = _num_batches(trainer)
+        num_batches = _batches_per_epoch(trainer)
         # `done` is the run's position in this epoch, in the batches of one machine. With 1,000
         # batches and the run at epoch 2.25, it is 250. Only the last batch completes the epoch.
         done = min(num_batches - 1, (run_epoch - trainer.current_epoch) * num_batches)
@@ -283,14 +294,15 @@ class AtollCallback(Callback):
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Lightning raises an exception after SIGTERM. Send the remaining work even so."""
-        if self._site.has_joined and self.learner.notice.is_given:
+        is_told_to_leave = self._site.has_joined and self.learner.notice.is_given  # by a signal
+        if is_told_to_leave:
             self._site.resume()
             self.learner.close()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Send the remaining work, and leave."""
         self._undo.close()
-        trainer.val_check_batch = self._val_check_batch
+        trainer.val_check_batch = self._config_val_check_batch
         self._note_best(trainer)
         self._site.close()
 
@@ -309,7 +321,7 @@ def check_names(trainer: Trainer) -> None:
     LIBRARY.require(strategies, "DeepSpeedStrategy")
 
 
-def _num_batches(trainer: Trainer) -> Any:
+def _batches_per_epoch(trainer: Trainer) -> Any:
     """The batches in one epoch without Atoll; infinite for a dataset without a length."""
     return max(1, trainer.num_training_batches)
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from atoll.common.observe.account import Account
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.new_folder import refuse_taken
-from atoll.launcher.earlier_model import NOTE, RECEIPT, earlier_export, write_note
+from atoll.launcher.earlier_model import NOTE_FILE, RECEIPT, earlier_export, write_note
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.outputs import OutputFolder, numbered_paths
 
@@ -41,7 +41,7 @@ def check_model_folder(run: FoundRun, out: Path) -> None:
     """Raise SettingsError if the model can't be saved in the folder `out`."""
     may_have_model = run.syncer is not None or run.store or run.is_by_hand
     # A folder with a note is fine: an earlier `down` may have saved the model there.
-    if may_have_model and not (out / NOTE).exists():
+    if may_have_model and not (out / NOTE_FILE).exists():
         refuse_taken(out, "--out")
     if run.folder.root.resolve() in (out.resolve(), *out.resolve().parents):
         raise SettingsError(f"{run.folder.root} will be deleted: use another --out")

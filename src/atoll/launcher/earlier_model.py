@@ -38,7 +38,7 @@ from atoll.tensors import Layout
 if TYPE_CHECKING:  # it imports torch
     from atoll.launcher.model.parameters import Parameters
 
-NOTE = "atoll-continue.json"
+NOTE_FILE = "atoll-continue.json"
 """The name of the note, in the model's folder."""
 RECEIPT = "fetched-model.json"
 """The name of the receipt, in the output folder. It can't clash with a site's folder there."""
@@ -113,7 +113,7 @@ def write_note(
         account=account,
         training_in_model=parameters.training_in_model,
     )
-    write_whole(model / NOTE, msgspec.json.encode(note).decode())
+    write_whole(model / NOTE_FILE, msgspec.json.encode(note).decode())
     names = [str(path.relative_to(model)) for path in model.rglob("*") if path.is_file()]
     digests = {name: digest_of(model / name) for name in names}
     receipt = Receipt(note.run, note.fetched_at, str(model), export_key, digests)
@@ -138,7 +138,7 @@ def earlier_export(receipt_file: Path, export_key: str) -> Path | None:
 
 def read_note(model: Path) -> EarlierRun:
     """Read the note in a fetched model's folder. Raises SettingsError."""
-    return _read(model / NOTE, EarlierRun)
+    return _read(model / NOTE_FILE, EarlierRun)
 
 
 def open_tensors(model: Path, note: EarlierRun, stack: ExitStack) -> dict[str, Any]:
@@ -226,13 +226,17 @@ def _models_by_fetch_time(run_name: str, receipts: Collection[Receipt]) -> dict[
     """The run's models that still exist: in the working folder, or where a receipt says."""
     folders = [*Path().glob("*/"), *(Path(receipt.folder) for receipt in receipts)]
     # Unlike Path.exists, os.path.exists doesn't raise for a folder that we may not read.
-    notes = {folder: read_note(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
+    notes = {
+        folder: read_note(folder)
+        for folder in folders
+        if os.path.exists(folder / NOTE_FILE)  # noqa: PTH110
+    }
     return {note.fetched_at: folder for folder, note in notes.items() if note.run == run_name}
 
 
 def fetched_from(run_ids: Collection[str]) -> Path | None:
     """The newest model in the working folder that came from a run with one of these IDs."""
-    notes = {path.parent: read_note(path.parent) for path in Path().glob(f"*/{NOTE}")}
+    notes = {path.parent: read_note(path.parent) for path in Path().glob(f"*/{NOTE_FILE}")}
     models = [model for model, note in notes.items() if {*note.run_ids} & {*run_ids}]
     return max(models, key=lambda model: notes[model].fetched_at, default=None)
 

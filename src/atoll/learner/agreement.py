@@ -57,7 +57,7 @@ class _RunInfo(NamedTuple):
     run_id: str
     terms: RunTerms
     embeddings: list[str]
-    """For a script that merges plain tensors: those that the run treats as embeddings."""
+    """If the script has chosen the tensors to merge itself: those that are embeddings."""
 
 
 msgspec.json.Decoder(_RunInfo)  # msgspec may crash if two threads race to first use a class
@@ -69,15 +69,20 @@ def agree_on_run(
     """Get the run's settings, and make sure that every process has the run's layout. `until_s`
     is the deadline for reaching the syncer, on the monotonic clock.
     """
-    answer = ranks.exchange(ranks.agreed(lambda: _ask_syncer(local, endpoint, until_s)))[0]
-    info = msgspec.convert(answer, _RunInfo)
+    # Get the run's settings in rank 0, and pass them on.
+    answer = ranks.agreed(lambda: _ask_syncer(local, endpoint, until_s))
+    info = msgspec.convert(ranks.exchange(answer)[0], _RunInfo)
     terms = info.terms
 
+    # Make sure that this site's processes all have the same model.
     layout = ranks.agreed(lambda: _own_layout(local, info))
     _compare_with_first_process(ranks, local, layout)
     layout = replace(layout, frozen_digests=_digests(ranks, local.frozen()))
 
-    run_digests, files = ranks.agreed(lambda: _send_model(local, layout, terms, endpoint, until_s))
+    # Make sure that it is the run's model.
+    run_digests, files = ranks.agreed(
+        lambda: _match_run_model(local, layout, terms, endpoint, until_s)
+    )
     # Use the run's digests from now on. They differ if its base model has another dtype.
     layout = replace(layout, frozen_digests=ranks.exchange(run_digests)[0])
     # A learning-rate factor that the user has set in the run file applies without a ceiling.
@@ -98,9 +103,10 @@ def _ask_syncer(local: LocalModel, endpoint: Endpoint | None, until_s: float) ->
     if endpoint is None:
         return None
     with contact_syncer(endpoint, until_s) as syncer:
-        # We can't tell which plain tensors are embeddings, so ask the run's layout.
-        has_plain_tensors = local.params is not None
-        run_layout = syncer.layout() if has_plain_tensors else None
+        # If the script has chosen the tensors (`params`), we can't tell which are embeddings. So
+        # ask the run's layout, which is None until a site has sent one.
+        has_chosen_tensors = local.params is not None
+        run_layout = syncer.layout() if has_chosen_tensors else None
         specs = () if run_layout is None else run_layout.tensors
         embeddings = [spec.name for spec in specs if spec.kind == "embedding"]
         numel = sum(prod(shape_of(tensor)) for tensor in local.tensors().values())
@@ -146,7 +152,7 @@ def _refuse_different_model(
         )
 
 
-def _send_model(
+def _match_run_model(
     local: LocalModel, layout: Layout, terms: RunTerms, endpoint: Endpoint | None, until_s: float
 ) -> tuple[dict[str, str], ModelFiles]:
     """In rank 0, compare the layout and the model's files with the run's, or send them if the run

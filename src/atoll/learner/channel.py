@@ -1,7 +1,7 @@
 """What a learner's training thread and its driver tell each other.
 
 The *driver* (`driver.py`) is the background thread that talks to the syncer. At each *boundary*,
-the moment between two optimizer steps, the training thread puts a `Crossed` message in the driver's
+the moment between two optimizer steps, the training thread puts a `BoundaryDone` in the driver's
 inbox. The driver answers by replacing fields of the `Channel`, which the training thread reads at
 its next step. So neither thread waits for the other while the loop trains.
 
@@ -49,7 +49,7 @@ class StepReport(NamedTuple):
     """Counts and checksums of the model's inputs."""
 
 
-class Crossed(NamedTuple):
+class BoundaryDone(NamedTuple):
     """The training thread's message after a boundary: its report, and the operations it did."""
 
     report: StepReport

@@ -115,7 +115,8 @@ def test_every_site_fits_or_is_told_and_the_fastest_fits(
     has_s = max(24, interval.steps) * step_s
     for link in sites if interval.steps < LONGEST_INTERVAL else ():
         size = max(
-            timing.size_of(interval.up_codings[link.name]), timing.size_of(interval.down_coding)
+            timing.relative_size_of(interval.up_codings[link.name]),
+            timing.relative_size_of(interval.down_coding),
         )
         assert link.name in interval.too_slow or size * link.round_s <= HEADROOM * has_s
 

@@ -71,7 +71,7 @@ class Packets:
     """
 
     cannot_fetch: bool = False
-    """Whether a download got stuck. The learner's driver clears this when a download succeeds."""
+    """Whether a download got stuck. `note_download_done` clears this."""
     _progress: dict[socket.socket, _Progress] = field(default_factory=dict)
     _num_lost: float = 0.0
     """How many of the `_num_sent` packets were retransmissions."""
@@ -111,6 +111,10 @@ class Packets:
         if self._num_sent > RECENT_PACKETS:
             self._num_lost, self._num_sent = self._num_lost / 2, self._num_sent / 2
         return {LOSSY: self._num_lost > LOSSY_SHARE * self._num_sent}
+
+    def note_download_done(self) -> None:
+        """Record that a download has succeeded, so downloads aren't stuck any more."""
+        self.cannot_fetch = False
 
     def _add_to_totals(self, progress: _Progress, up_to: TcpCounters, now_s: float) -> _Progress:
         """Count a healthy connection's packets up to this reading, and return its new progress."""

@@ -42,7 +42,7 @@ def choose_coding(
     usual_target_s = best_target_s(sites, 1.0, timing, current)
     if not any(timing.gains_from_int2(site.round_s) for site in sites):
         return USUAL, usual_target_s
-    int2_size = timing.size_of("int2")  # relative to the usual size
+    int2_size = timing.relative_size_of("int2")
     int2_target_s = best_target_s(sites, int2_size, timing, current)
 
     sites_with_usual = sites_keeping_up(sites, usual_target_s)
@@ -74,7 +74,7 @@ def codings_by_link(
     `run_coding` and `target_s` come from `choose_coding`. A transfer keeps the usual coding if that
     doesn't lengthen the round.
     """
-    relative_size = timing.size_of(run_coding)
+    relative_size = timing.relative_size_of(run_coding)
     waited_for = sites_keeping_up(sites, target_s, relative_size)
     # Compare with the slowest link, not with `target_s`. The target is at least H steps, but a
     # run's first rounds are as short as the links allow.

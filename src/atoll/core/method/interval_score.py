@@ -21,7 +21,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from atoll.core.method.links import HEADROOM, SiteLink, SyncInterval, Timing, catch_up_round_s
+from atoll.core.method.links import (
+    HEADROOM,
+    SiteLink,
+    SyncInterval,
+    Timing,
+    round_with_capped_backlog_s,
+)
 
 SCORE_PER_DOUBLING = 0.95
 """The factor by which the score falls when rounds become twice as long. This is a judgement: a
@@ -71,7 +77,7 @@ def _current_target_s(
 
     None for a coding with more bits than the current one, since that would be a change anyway.
     """
-    if relative_size > timing.size_of(current.coding):
+    if relative_size > timing.relative_size_of(current.coding):
         return None
     waited_for_s = [site.round_s for site in sites if site.name not in current.too_slow]
     return max(min_target_s, relative_size * max(waited_for_s, default=0.0))
@@ -85,5 +91,7 @@ def _last_round_steps(
     It counts at the usual size even for int2, because the rounding error of the last round is never
     made up. A site that is too slow at present would also have to catch up first.
     """
-    last_round_s = catch_up_round_s(site) if site.name in current.too_slow else site.round_s
+    last_round_s = (
+        round_with_capped_backlog_s(site) if site.name in current.too_slow else site.round_s
+    )
     return HEADROOM * max(min_target_s, last_round_s) / timing.step_s

@@ -11,9 +11,9 @@ the interval allows for an assumed link.
 A link has three times for a round. For one that uploads a round in 10 s, downloads one in 20 s, and
 has a *backlog* of 4 rounds that it has yet to download:
 
-    `round_s`                20 s   the round alone
-    `round_with_backlog_s`  100 s   the round and the whole backlog: 20 + 4 * 20
-    `catch_up_round_s`       60 s   the same, but with at most `MAX_BACKLOG_ROUNDS`: 20 + 2 * 20
+    `round_s`                       20 s   the round alone
+    `round_with_backlog_s`         100 s   the round and the whole backlog: 20 + 4 * 20
+    `round_with_capped_backlog_s`   60 s   with at most `MAX_BACKLOG_ROUNDS` of it: 20 + 2 * 20
 """
 
 from __future__ import annotations
@@ -128,13 +128,13 @@ class Timing:
     is_new_model: bool = False
     """Whether the model is trained from scratch, rather than fine-tuned."""
 
-    def size_of(self, coding: Coding) -> float:
+    def relative_size_of(self, coding: Coding) -> float:
         """The size of a transfer in this coding, as a fraction of its usual size."""
         return self.coding_sizes.get(coding, 1.0)
 
     def gains_from_int2(self, usual_s: float) -> bool:
         """Whether int2 is allowed, and would speed up a link that needs `usual_s` for a round."""
-        transfer_s = self.size_of("int2") * usual_s / self.num_fragments
+        transfer_s = self.relative_size_of("int2") * usual_s / self.num_fragments
         return "int2" in self.coding_sizes and transfer_s >= LEAST_TRANSFER_S
 
     @property
@@ -145,7 +145,7 @@ class Timing:
         return max(self.merging_s, self.awaited_s)
 
 
-def catch_up_round_s(site: SiteLink) -> float:
+def round_with_capped_backlog_s(site: SiteLink) -> float:
     """How long a round has to be for this site, with some time for its backlog."""
     return min(site.round_with_backlog_s, (1 + MAX_BACKLOG_ROUNDS) * site.round_s)
 

@@ -1,25 +1,28 @@
 """Chooses the *sync interval*: the steps between two merges of the same fragment of the model.
 
-The sync interval is at least H steps, and longer if a network link or the syncer needs more time. A
-learner never waits for a merge, so merging less often costs no compute, only some quality. Losing
-all of a site's work costs far more. So the interval grows until the links keep up. In this file, a
-*round* is one sync interval, in which every fragment is transferred once in each direction.
+The sync interval is at least the setting H, and longer if a network link or the syncer needs more
+time. Training never pauses for a merge, so merging less often costs no compute, only some quality.
+Losing all of a site's work costs far more. So the interval grows until the links keep up. In this
+file, a *round* is one sync interval, in which every fragment is transferred once in each direction.
 
 **An example.** A model has 8 billion parameters, so a round is 4.25 GB each way. A step takes 2 s,
 and H = 24. Site a is beside the syncer, and b has 100 Mbit/s. Both directions work at the same
-time, so b needs 340 s for a round. With `HEADROOM` that is 204 steps.
+time, so b needs 340 s for a round. With 20% to spare (`HEADROOM`), that is 204 steps.
 
 **A site that is behind** has to download the versions that it missed, on top of the new ones. With
-`HEADROOM` alone, it would need five rounds to make up for each missed one. So its backlog lengthens
-the sync interval until it has caught up. The same goes for uploads that have piled up.
+`HEADROOM` alone, it would need five rounds to make up for each missed one. So its *backlog* (missed
+versions, or uploads that have piled up) lengthens the sync interval until it has caught up. This is
+capped, so that a round becomes at most three times as long.
 
 `interval_for` is a pure function of the measurements, which `intervals.py` collects. Its stages:
 
-1. Choose the *target*: the seconds that a link may need for a round, and still be waited for. Not
-   every link is worth that (`interval_score.py`), and int2 may shorten rounds (`codings.py`).
-2. Choose each link's compression, and scale its transfer times to match.
+1. Choose the *target*: the longest time for a round that the interval is stretched to. A very slow
+   link may not be worth it (`interval_score.py`), and int2 may shorten rounds (`codings.py`).
+2. Choose each link's *coding* (its compression), and scale its transfer times to match.
 3. Set the interval by the slowest link that is within the target, with time for its backlog.
 4. List the sites that are too slow, with the speeds that they would need.
+
+The result's `steps` is only what the links and the syncer need. The run uses H if that is larger.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ from atoll.core.method.links import (
     Speeds,
     SyncInterval,
     Timing,
-    catch_up_round_s,
+    round_with_capped_backlog_s,
     sites_keeping_up,
 )
 
@@ -47,26 +50,30 @@ ALIKE_SPEED = 1.5
 
 def interval_for(sites: Sequence[SiteLink], timing: Timing, current: SyncInterval) -> SyncInterval:
     """Choose the sync interval and the codings for these sites. `current` is the last choice."""
+    # Stages 1 and 2: the target and the codings.
     coding, target_s = choose_coding(sites, timing, current)
     down_coding, up_codings = codings_by_link(sites, coding, target_s, timing)
     sites = [  # from here on, the transfer times are those of the chosen codings
         replace(
             site,
-            up_s=site.up_s * timing.size_of(up_codings[site.name]),
-            down_s=site.down_s * timing.size_of(down_coding),
+            up_s=site.up_s * timing.relative_size_of(up_codings[site.name]),
+            down_s=site.down_s * timing.relative_size_of(down_coding),
         )
         for site in sites
     ]
 
-    waited_for = sites_keeping_up(sites, target_s)
-    # The slowest of these links sets the interval, unless something else needs even longer.
-    bottlenecks = [site for site in waited_for if catch_up_round_s(site) > timing.floor_s]
-    slowest = max(bottlenecks, key=catch_up_round_s, default=None)
-    slowest_s = timing.floor_s if slowest is None else catch_up_round_s(slowest)
+    # Stage 3. However fast the measured links are, a round takes `floor_s`. That is the syncer's
+    # `merging_s` or, if longer, the `awaited_s` that is assumed for a site that hasn't joined yet.
+    floor_s = timing.floor_s
+    within_target = sites_keeping_up(sites, target_s)
+    bottlenecks = [site for site in within_target if round_with_capped_backlog_s(site) > floor_s]
+    slowest = max(bottlenecks, key=round_with_capped_backlog_s, default=None)
+    slowest_s = floor_s if slowest is None else round_with_capped_backlog_s(slowest)
+    is_set_by_assumed_link = slowest is None and timing.awaited_s > timing.merging_s
     steps = math.ceil(min(LONGEST_INTERVAL, HEADROOM * slowest_s / timing.step_s))
 
-    # A link that is over the target but within the headroom isn't waited for, yet most of its work
-    # still gets merged. It only counts as too slow if, with its backlog, it exceeds the headroom.
+    # Stage 4. If a link is over the target but within the headroom, most of its work still gets
+    # merged. It only counts as too slow if, with its whole backlog, it exceeds the headroom.
     too_slow = [
         site
         for site in sites
@@ -77,11 +84,11 @@ def interval_for(sites: Sequence[SiteLink], timing: Timing, current: SyncInterva
         duration_s=HEADROOM * slowest_s,
         link=slowest,
         too_slow=_actual_and_needed_speeds(too_slow, target_s, current.too_slow),
-        is_awaiting=slowest is None and timing.awaited_s > timing.merging_s,
+        is_awaiting=is_set_by_assumed_link,
         coding=coding,
         down_coding=down_coding,
         up_codings=up_codings,
-        alike_mbit_s=_alike_speeds(slowest, waited_for) if slowest else (),
+        alike_mbit_s=_alike_speeds(slowest, within_target) if slowest else (),
     )
 
 

@@ -18,7 +18,7 @@ from typing import TypedDict
 
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.state import SyncerState
-from atoll.core.workload import batch_check, progress, share_status
+from atoll.core.workload import progress, share_status, site_totals
 from atoll.core.workload.amounts import Count, LengthKind
 
 
@@ -59,7 +59,7 @@ def progress_status(state: SyncerState, run: RunSettings, count: Count) -> Progr
     merged = skipped + (count.merged if count.datasets else count.whole.merged)
     share_trained = progress.fraction_to_show(state.workload, run, count)
 
-    trained_tokens = batch_check.trained_tokens(state.workload)
+    trained_tokens = site_totals.trained_tokens(state.workload)
     final_tokens = _final_tokens(state, run, count)
     # Some merged steps don't count, because their non-IID data was too far ahead.
     counted_tokens = share_status.share_counted(state.workload) * state.tokens_in_model

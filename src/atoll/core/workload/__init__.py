@@ -11,7 +11,7 @@ knows about the user's *job*, which is the training as one machine would run it.
     learning rate      learning_rate.py
     what sites hear    orders.py
     when it is over    length.py, progress.py, ledger.py, amounts.py, tolerance.py, verdict.py
-    what users see     changes.py, extent.py, share_status.py
+    what users see     changes.py, extent.py, share_status.py, site_totals.py
 
 Start with `workload.py`, which answers the method's questions (`method/interface.py`) with these
 modules. They share one state (`state.py`), which the log's records change (`records.py`,

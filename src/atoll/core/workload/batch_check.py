@@ -12,19 +12,18 @@ If the run's very first comparison fails, all sites are stopped, because a resta
 then. The check can't see through noise or augmentation, or compare batches of different sizes. So
 different checksums only show that two sites' inputs weren't identical.
 
-The same reports count the samples and tokens that each model has received. `findings` and
-`trained_tokens` give those counts to the run's summary.
+Here, a *mismatch* is the good result: `state.num_batch_mismatches` counts the comparisons that
+have passed.
 """
 
 from __future__ import annotations
 
 from atoll.core import problems
-from atoll.core.arithmetic import total
 from atoll.core.method.interface import MemberView, Rejection
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import RunSettings
 from atoll.core.states import FINISHING
-from atoll.core.wording import enumerated
+from atoll.core.workload import site_totals
 from atoll.core.workload.state import WorkloadState
 
 MOST_CHECKSUMS = 64
@@ -33,14 +32,14 @@ MOST_CHECKSUMS = 64
 
 def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejection | None:
     """Check a site's newest report. Returns whom to stop, if it has the batches of another site."""
-    if member.name not in state.sites:  # a guest could lie to get a trusted site stopped
+    if member.name not in state.sites:  # an untrusted site could lie to get another stopped
         return None
-    _store_counts(state, member)
+    site_totals.store(state, member)
     if not _store_checksum(state, member):
         return None
-    if state.loops.have_overlapped:  # slices of a batch that is too small overlap on purpose
+    if state.loops.have_overlapped:  # a batch was too small to divide, so sites shared samples
         return None
-    duplicate = _compare(state, member)
+    duplicate = _find_duplicate_or_count_mismatches(state, member)
     if duplicate is None or run.allow_duplicate_work or state.view.phase in (FINISHING, ENDED):
         return None
     newer = max(member, duplicate, key=lambda each: each.incarnation)  # the later to have joined
@@ -55,13 +54,6 @@ def _checksums_of(state: WorkloadState, member: MemberView) -> dict[int, str]:
     return state.life_of(member).checksums
 
 
-def _store_counts(state: WorkloadState, member: MemberView) -> None:
-    """Store how many samples and tokens the site's process has trained on, for the summary."""
-    site = state.sites[member.name]
-    site.process_samples = member.report.received.num_samples
-    site.process_tokens = member.report.tokens_before + member.tokens
-
-
 def _store_checksum(state: WorkloadState, member: MemberView) -> bool:
     """Store the checksum in a site's report. Returns whether it is new, and should be compared."""
     checksums, received = _checksums_of(state, member), member.report.received
@@ -69,13 +61,16 @@ def _store_checksum(state: WorkloadState, member: MemberView) -> bool:
         return False
     # A site that lost its connection and rejoined first reports batches from before. The run has
     # given those to other sites since, so equal checksums would be no mistake.
-    is_from_before_rejoining = member.report.steps_before > 0 and not checksums
+    has_trained_before_joining = member.report.steps_before > 0
+    is_from_before_rejoining = has_trained_before_joining and not checksums
     # An empty checksum marks the window as seen, and is never compared.
     checksums[received.window] = "" if is_from_before_rejoining else received.checksum
     return not is_from_before_rejoining
 
 
-def _compare(state: WorkloadState, member: MemberView) -> MemberView | None:
+def _find_duplicate_or_count_mismatches(
+    state: WorkloadState, member: MemberView
+) -> MemberView | None:
     """Return another site with this site's newest checksum, or else count those that differ."""
     received, num_different = member.report.received, 0
     for other in state.view.trusted():
@@ -102,28 +97,18 @@ def _is_first_comparison(state: WorkloadState, member: MemberView, duplicate: Me
 
 
 def _salt_of(checksum: str) -> str | None:
-    """The salt that a checksum starts with. Checksums are only comparable if their salts match."""
+    """The first part of a checksum "salt-hash"; None if there is no checksum.
+
+    The salt tells apart windows that can't be compared, such as those from different epochs.
+    """
     return checksum.rpartition("-")[0] if checksum else None
-
-
-def trained_tokens(state: WorkloadState) -> int:
-    """All tokens that were trained, including those of sites that were cut off from the run."""
-    sites = state.sites.values()
-    return max(
-        state.view.trained_tokens,
-        total(site.earlier_tokens + site.process_tokens for site in sites),
-    )
 
 
 def findings(state: WorkloadState) -> list[str]:
     """Lines for the run's summary: the samples at each site, and how the comparisons went."""
-    samples = {
-        name: site.earlier_samples + site.process_samples for name, site in state.sites.items()
-    }
-    counts = [f"{count:,} samples at {name}" for name, count in sorted(samples.items()) if count]
-    lines = [f"the model has received {enumerated(counts)}"] if counts else []
+    lines = site_totals.summary_lines(state)
     if count := state.num_batch_mismatches:
         lines.append(f"the sites' batches differed, as they should ({count:,} compared)")
-    elif len(samples) > 1:
+    elif len(state.sites) > 1:
         lines.append("whether the sites' batches differ is unknown: none could be compared")
     return lines

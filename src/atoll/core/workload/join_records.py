@@ -57,7 +57,7 @@ def apply_join(state: WorkloadState, fields: Fields, num_sites: int) -> None:
     elif is_new_site:
         state.sites[name].is_too_late = True
     if "furthest_row" in fields:  # the site reads a stream, which the seats divide
-        state.seats.take_stream(state.sites[name].seat, num_sites, int(fields["furthest_row"]))
+        state.seats.add_stream_seats(state.sites[name].seat, num_sites, int(fields["furthest_row"]))
     _update_length(state, name, fields)
     _begin_leasing(state, name, fields)
 

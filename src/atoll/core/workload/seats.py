@@ -5,7 +5,9 @@ restarted site keeps its seat. A site that replaces another inherits its seat, w
 that the seat has done.
 
 What else a seat has to remember depends on how its site reads the data, and how its training ends.
-A *plain loop* is a script that runs to its own end. A *position* is a count of samples.
+A *plain loop* is a script that runs to its own end, unlike a *trainer*, which the run stops. Plain
+loops with the same data divide the work by each taking a *slice* of every batch. A *position* is a
+count of samples from the start of the data.
 
     the site                          is described by
     reads a stream                    `Seats.stream_positions`, `Seats.added_stream_starts`
@@ -13,10 +15,10 @@ A *plain loop* is a script that runs to its own end. A *position* is a count of 
     runs a plain loop                 `Seat.work_before_loop`, `Seat.runs_to_own_end` (`loops.py`)
     has ended its loop by itself      `Seat.end` (`loop_ends.py`)
 
-A stream has no indices, and so can't be leased. With M sites, each seat takes every M-th sample
-instead (`learner/dataloader/streams.py`). With M = 2:
+A stream has no indices, so the syncer can't hand out ranges of it. In a run that expects M sites,
+each seat takes every M-th sample instead (`learner/dataloader/streams.py`). With M = 2:
 
-    a and b have read up to samples 900 and 700    the log has that, at most one round later
+    a and b have read up to samples 900 and 700    the syncer's log has that within a round
     b is restarted                                 it skips to sample 700
     c joins                                        from sample 900 on there are three seats
 
@@ -64,7 +66,7 @@ class Seat:
     """The site that has the seat, or had it last. Empty once the seat has been vacated."""
     plan: Plan = field(default_factory=Plan)
     """That site's job, and what the run does with it. If its loop resumed from a checkpoint, this
-    keeps the full length.
+    still has the job's full length, and not just the remaining steps.
     """
     merged_work: float = 0.0
     """How much of the seat's training is in the model, in the unit of the run's length."""
@@ -79,15 +81,18 @@ class Seat:
     end: LoopEnd | None = None
     """How its loop has ended by itself; None if it hasn't."""
 
-    def resume_position(self, P: int) -> int:
-        """Where a restarted sliced loop continues: the median position over the P fragments."""
-        positions = sorted(self.position_by_fragment.get(fragment, 0) for fragment in range(P))
-        return positions[(P - 1) // 2]
+    def resume_position(self, num_fragments: int) -> int:
+        """Where a restarted sliced loop continues. The model's fragments are merged at different
+        times, so this is the median of their positions.
+        """
+        fragments = range(num_fragments)
+        positions = sorted(self.position_by_fragment.get(fragment, 0) for fragment in fragments)
+        return positions[(num_fragments - 1) // 2]
 
 
 @dataclass(slots=True)
 class Seats:
-    """All seats of a run. Only records and merges change them."""
+    """All seats of a run. Only merges and the records in the syncer's log change them."""
 
     taken: dict[int, Seat] = field(default_factory=dict)
     """Every seat that a site has ever had, by number."""
@@ -112,17 +117,17 @@ class Seats:
             seat.site = ""
 
     def forget_unconfirmed_end(self, name: str) -> None:
-        """Forget an unconfirmed early end of this site's loop: an error may have caused it."""
+        """Forget the end of this site's loop unless it `is_final`: an error may have caused it."""
         seat = self.of(name)
         if seat is not None and seat.end is not None and not seat.end.is_final:
             seat.end = None
 
-    def take_stream(self, seat: int, M: int, furthest_position: int) -> None:
-        """Add stream seats up to number `seat`. They begin beyond what any site has read.
+    def add_stream_seats(self, last_seat: int, M: int, furthest_position: int) -> None:
+        """Add stream seats up to number `last_seat`. They begin beyond what any site has read.
 
         A stream starts with seats 0 to M - 1, so the next seat's number is M plus those added.
         """
-        last_number = min(seat, M + MAX_ADDED_STREAM_SEATS - 1)
+        last_number = min(last_seat, M + MAX_ADDED_STREAM_SEATS - 1)
         for number in range(M + len(self.added_stream_starts), last_number + 1):
             self.stream_positions[number] = furthest_position
             self.added_stream_starts.append(furthest_position)

@@ -10,9 +10,13 @@ in this order:
     trained    it has taken some steps, and merging has begun (or the syncer is unreachable)
     left       it has left the run
 
-A process also reports a typed *outcome*, which says why it has ended (`core/outcomes.py`). The
-properties of `Attempt` answer questions about these events. `endings.py` then decides whether to
-start the command again.
+Two more events concern a process's end:
+
+    needs      it was told to stop, and needs `event.text` seconds to leave the run
+    outcome    why it has ended, as a type such as `RunEnded` or `Crashed` (`core/outcomes.py`)
+
+The properties of `Attempt` answer questions about these events. `endings.py` then decides whether
+to start the command again.
 """
 
 from __future__ import annotations
@@ -65,7 +69,8 @@ class Attempt:
         """The outcome that counts for the whole command; None if no process has reported one.
 
         A script may catch an error and join again, or train a second time. So a later join cancels
-        earlier failures, and a later first step cancels that process's earlier outcomes.
+        earlier failures, and a later first step cancels that process's earlier outcomes. If
+        several remain, `decisive` picks by a fixed ranking of their types.
         """
         reports: list[site.SiteEvent] = []
         for event in self.events:
@@ -84,9 +89,10 @@ class Attempt:
 
     @property
     def finished_steps(self) -> int | None:
-        """The number of steps, if the loop has ended by itself and that may end the run.
+        """The number of steps, if the loop has ended by itself (`PartDone`); otherwise None.
 
-        If that end was only inferred from the process exiting, the exit code has to confirm it.
+        This only applies to a run that ends when all its sites' loops have (`ends_run`). If the
+        loop's end was only inferred from the process exiting, the exit code has to confirm it.
         """
         match self.outcome:
             case PartDone(ends_run=True) as done if done.is_certain or self.exit_code == 0:
@@ -101,7 +107,7 @@ class Attempt:
 
     @property
     def is_dismissed(self) -> bool:
-        """Whether the run has told this site to stop. A hung command won't exit by itself."""
+        """Whether the run has told this site to exit, or has stopped it for taking no steps."""
         outcome = self.outcome
         return isinstance(outcome, SentHome) or (isinstance(outcome, Crashed) and outcome.is_hung)
 
@@ -132,6 +138,7 @@ class Attempt:
         """
         outcome = self.outcome
         crash = outcome if isinstance(outcome, Crashed) else Crashed()
+        # A process exits with the code `TOLD_TO_STOP` after a stop signal, which is no error.
         has_error_code = (self.exit_code or 0) > 0 and self.exit_code != site.TOLD_TO_STOP
         has_crashed = has_error_code and not crash.is_outage
         position = outcome.position if isinstance(outcome, Crashed | PartDone) else ""

@@ -24,11 +24,12 @@ from atoll.core import problems
 from atoll.core.explain import explain
 from atoll.core.job import Data
 from atoll.learner.dataloader.epochs import seeded
-from atoll.learner.dataloader.sampler_hook import HOOK, is_stream
+from atoll.learner.dataloader.sampler_hook import INDEX_SAMPLER, is_stream
 from atoll.learner.library import Library
 
 NUM_HASHED_SAMPLES = 16
-TORCH, ACCELERATE = Library("torch", "2.13.0"), Library("accelerate", "1.16.0")
+TORCH = Library("torch", last_tried="2.13.0")
+ACCELERATE = Library("accelerate", last_tried="1.16.0")
 log = logging.getLogger("atoll.learner")
 
 
@@ -48,7 +49,7 @@ def data_of(loader: DataLoader[Any]) -> Data:
     """Describe a training loader. This reads a few samples, to tell datasets apart."""
     if not isinstance(loader, DataLoader):  # such as several loaders, or a list of batches
         return Data(num_batches=length_of(loader))  # type: ignore[unreachable]
-    check_names(loader)
+    require_loader_internals(loader)
     num_batches = length_of(loader)
     batch_size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
     if is_stream(loader):
@@ -65,10 +66,11 @@ def data_of(loader: DataLoader[Any]) -> Data:
     )
 
 
-def check_names(loader: object = None) -> None:
+def require_loader_internals(loader: object = None) -> None:
     """Raise JoinError if torch or accelerate lacks a private name that dividing the data needs."""
-    TORCH.require(DataLoader, HOOK)
-    if any(kind.__module__.startswith("accelerate.") for kind in type(loader).__mro__):
+    TORCH.require(DataLoader, INDEX_SAMPLER)
+    is_accelerate = any(kind.__module__.startswith("accelerate.") for kind in type(loader).__mro__)
+    if is_accelerate:
         ACCELERATE.require(loader, "base_dataloader")
         ACCELERATE.require(sys.modules["accelerate.data_loader"], "IterableDatasetShard")
     if loader is not None:
@@ -88,7 +90,8 @@ def inner_loader(loader: DataLoader[Any]) -> Any:
     return getattr(loader, "base_dataloader", loader)
 
 
-@torch.no_grad()  # otherwise the hook would take this loader for the training loader
+# `sampler_hook.py` takes a loader that is read with gradients enabled for a training loader.
+@torch.no_grad()
 def _fingerprint_in_worker(loader: DataLoader[Any]) -> DatasetFingerprint:
     """Compute the fingerprint of a loader's dataset, in a worker process if it uses workers.
 

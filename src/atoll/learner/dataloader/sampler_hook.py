@@ -28,7 +28,8 @@ from weakref import WeakSet
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-HOOK = "_index_sampler"
+INDEX_SAMPLER = "_index_sampler"
+"""The name of the `DataLoader` property that is patched."""
 _END = object()
 """What `next` returns when a sampler has no more batches."""
 
@@ -132,7 +133,7 @@ def remove_dealer(dealer: DealerProtocol) -> None:
 @cache
 def install() -> None:
     """Patch `DataLoader`, once. If torch no longer has the property, `loaders.py` reports that."""
-    original = vars(DataLoader).get(HOOK)
+    original = vars(DataLoader).get(INDEX_SAMPLER)
     if not isinstance(original, property):
         return
 
@@ -143,12 +144,12 @@ def install() -> None:
             return WatchedSampler(loader, sampler)
         return sampler
 
-    setattr(DataLoader, HOOK, property(index_sampler))
+    setattr(DataLoader, INDEX_SAMPLER, property(index_sampler))
 
 
 def original_sampler(loader: DataLoader[Any]) -> Any:
     """The sampler from which the loader would draw its batches without Atoll."""
-    sampler = getattr(loader, HOOK)
+    sampler = getattr(loader, INDEX_SAMPLER)
     return sampler.original if isinstance(sampler, WatchedSampler) else sampler
 
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 
 from atoll.core import events as ev
-from atoll.learner.channel import Crossed, StepReport
+from atoll.learner.channel import BoundaryDone, StepReport
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone
 from atoll.learner.driver import LearnerDriver
@@ -64,7 +64,7 @@ class OneProcess:
         self.must_stop = self.channel.progress.must_stop
         num_ready = len(self.operations.ready)
         done = self.operations.carry_out(num_ready) if num_ready else ()
-        self.channel.inbox.put(Crossed(report, done))
+        self.channel.inbox.put(BoundaryDone(report, done))
 
     def wait(self, report: StepReport, condition: Callable[[], bool], limit_s: float) -> None:
         """Wait until `condition()` is true, the learner has stopped, or the time runs out.
@@ -89,7 +89,7 @@ class OneProcess:
         a long time to download over a slow link.
         """
         while not (self.channel.joined or self._has_stopped or self._has_driver_crashed):
-            last_progress_at_s = self.driver.moved_s()
+            last_progress_at_s = self.driver.last_join_progress_at_s()
             left_s = last_progress_at_s + limit_s - time.monotonic()
             if left_s <= 0:
                 break

@@ -38,7 +38,7 @@ from atoll.common.links import LinkError
 from atoll.core import events as ev
 from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
-from atoll.learner.channel import Channel, Crossed, StepReport
+from atoll.learner.channel import BoundaryDone, Channel, StepReport
 from atoll.learner.distributed.lifeline import Lifeline
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.rank_status import CRASHED, ENDED, FAILED, RUNNING, RankStatus
@@ -150,7 +150,7 @@ class Together:
         # Take the status first, so that it can't yet contain the syncer's answer to this report.
         status = self._own_status(report, is_closing, stop)
         if self.driver is not None:
-            self.driver.tell(Crossed(report._replace(tokens=self.tokens), done))
+            self.driver.tell(BoundaryDone(report._replace(tokens=self.tokens), done))
         self.ranks.start_gather(status)
 
     def cross_until(
@@ -191,7 +191,7 @@ class Together:
         """
 
         def should_stop(driver: LearnerDriver) -> bool:
-            last_progress_at_s = driver.moved_s()
+            last_progress_at_s = driver.last_join_progress_at_s()
             is_stalled = time.monotonic() > last_progress_at_s + limit_s
             return driver.channel.joined or driver.channel.over is not None or is_stalled
 

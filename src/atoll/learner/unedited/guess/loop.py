@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader
 from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job
 from atoll.core.job_settings import JobSettings
 from atoll.core.settings import LARGEST_BUDGET
-from atoll.learner.dataloader.loaders import check_names, data_of, length_of
+from atoll.learner.dataloader.loaders import data_of, length_of, require_loader_internals
 from atoll.learner.dataloader.sampler_hook import WatchedSampler, is_stream, samplers_read
 from atoll.learner.unedited.guess.script_loop import ScriptLoop, read_loop
 from atoll.learner.unedited.guess.training import guess_training
@@ -55,7 +55,7 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
     """Guess the job of the loop that the calling thread is in. Raises LookupError if
     `corrections.rows` matches no loader that the loop reads. A correction of 0 means "not set".
     """
-    check_names()  # raises if this version of torch lacks the DataLoader internals that we patch
+    require_loader_internals()
     script = read_loop()
     watched = training_sampler(corrections.rows)
     data = _guess_data(watched)
