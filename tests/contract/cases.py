@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from atoll.core.job import Data, Job, RunRules, assign
-from atoll.core.placeholders import NO_PLACEHOLDERS, divided
+from atoll.core.placeholders import NO_PLACEHOLDERS, fill_placeholders
 from atoll.core.plans import Plan
 from atoll.core.settings import DataSetting
 
@@ -118,7 +118,7 @@ class Case:
             command = f"{size} {{length:{steps}}}"
             if self.marks_batch:
                 command = f"{{batch:{size}}} {{length:{steps}}}"
-            command, marks = divided(command, self.M)
+            command, marks = fill_placeholders(command, self.M)
             size, steps = map(int, command.split())
         source = "" if self.is_declared else f"source{machine.dataset}"
         num_samples = machine.num_samples

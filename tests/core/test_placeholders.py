@@ -7,7 +7,7 @@ import pytest
 from atoll.core.job import Data, Job, RunRules, assign
 from atoll.core.messages import LearnerReport
 from atoll.core.placeholder_advice import for_loop, for_trainer
-from atoll.core.placeholders import Placeholders, divided
+from atoll.core.placeholders import Placeholders, fill_placeholders
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE
 from atoll.core.settings import SettingsError
@@ -26,7 +26,7 @@ from core.workload.test_length import Run
     ],
 )
 def test_numbers_are_divided(command: str, num_sites: int, run: str, marks: Placeholders) -> None:
-    assert divided(command, num_sites) == (run, marks)
+    assert fill_placeholders(command, num_sites) == (run, marks)
     assert Placeholders.from_text(marks.to_text()) == marks
 
 
@@ -34,7 +34,7 @@ def test_numbers_are_divided(command: str, num_sites: int, run: str, marks: Plac
     "word", ["{epoch:02d}-{step}", "{batch:04d}", "{lr: 0.1}", "${length:-5}", "{a:1}", "{site}"]
 )
 def test_other_braces_are_the_commands_own(word: str) -> None:
-    assert divided(word, 2) == (word, Placeholders())
+    assert fill_placeholders(word, 2) == (word, Placeholders())
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_other_braces_are_the_commands_own(word: str) -> None:
 )
 def test_mistakes(command: str, error: str) -> None:
     with pytest.raises(SettingsError, match=error):
-        divided(command, 2)
+        fill_placeholders(command, 2)
 
 
 @pytest.mark.parametrize(("accumulation", "division"), [(1, 2), (4, 4)])

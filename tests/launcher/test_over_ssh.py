@@ -26,7 +26,7 @@ from atoll.launcher.engines import engine_at
 from atoll.launcher.node.part import SshTunnel
 from atoll.launcher.node.tunnel import Forward, tunnel_commands
 from atoll.launcher.overview import monitoring
-from atoll.learner.distributed.saved_shard import EVERY_S
+from atoll.learner.distributed.saved_shard import MIN_SAVE_INTERVAL_S
 from cli.served import command
 from common.links.http_proxy import http_proxy
 from engines.user import TRAIN
@@ -250,7 +250,7 @@ def test_ctrl_c_during_a_move_loses_nothing(
     training = ("--steps", 10**6, "--detach", "--", "python", "train.py")
     assert command(*UP, *training) == 0
     merged = steps_merged(capsys)["merged_steps"]
-    time.sleep(EVERY_S)  # until the copy has that
+    time.sleep(MIN_SAVE_INTERVAL_S)  # until the copy has that
     engine = engine_at("ssh://a", "reef", RunFolder(Path(".atoll/runs/reef")))
     for name in ("syncer", "a"):
         engine.stop(name)

@@ -22,7 +22,7 @@ from statistics import fmean, stdev
 from tokenizers import Tokenizer
 
 import soft_gpu
-from atoll.core.placeholders import divided
+from atoll.core.placeholders import fill_placeholders
 from trainers.environments import Environment
 from trainers.received import Received, read_probe
 from trainers.row import BUILD, HERE, Row
@@ -100,7 +100,7 @@ class Player:
 
     def _command(self, rate: float, is_marked: bool) -> str:
         command = self.row.command.replace("{rate}", f"{rate:f}".rstrip("0"))  # YAML needs a point
-        command = command if is_marked else divided(command, 1)[0]
+        command = command if is_marked else fill_placeholders(command, 1)[0]
         return command.replace("{script}", f"{self.scripts}/{self.row.script}")
 
     def _digest(self, command: str) -> str:

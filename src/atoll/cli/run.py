@@ -27,7 +27,7 @@ from atoll.common.protocol import site
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.places import address_of, is_bucket
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.placeholders import divided, placeholders_in
+from atoll.core.placeholders import fill_placeholders, placeholders_in
 from atoll.core.settings import LEAVE_S, SettingsError
 from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import Restarts
@@ -114,7 +114,7 @@ def _fill_placeholders(command: list[str], invite: Invite) -> list[str]:
     from atoll.learner.first_contact import FirstContact
 
     with closing(FirstContact(endpoint_of(invite), time.monotonic() + WAIT_S)) as syncer:
-        text, effects = divided(shlex.join(command), syncer.terms().protocol.M)
+        text, effects = fill_placeholders(shlex.join(command), syncer.terms().protocol.M)
     os.environ[site.MARKS] = effects.to_text()
     print(f"atoll: this site runs {shlex.join(shlex.split(text))}", file=sys.stderr)
     return shlex.split(text)

@@ -99,7 +99,7 @@ def _check_length_has_placeholder(command: str) -> None:
         )
 
 
-def divided(command: str, num_sites: int) -> tuple[str, Placeholders]:
+def fill_placeholders(command: str, num_sites: int) -> tuple[str, Placeholders]:
     """The command that each site runs, and what its placeholders changed. Raises SettingsError if a
     placeholder is misspelled or can't be divided.
     """

@@ -1,7 +1,9 @@
 """Gives each site what it needs to reach the syncer: a route, an invite, and perhaps an SSH key.
 
-A *part* is the syncer or a site. `parts.py` builds them without any of these. A site's *invite*
-holds the syncer's address and the site's credentials, and its *route* is the first that applies:
+A *part* is the syncer or a site. `parts.py` builds them without any of these. `part.table` is its
+table in the run file, in which `on` is its *place*: a machine or cluster. An *engine* accesses one
+place. A site's *invite* holds the syncer's address and the site's *pass* (its credentials), and its
+*route* is the first that applies:
 
     if                                          the site uses
     the run has a bucket or shared folder       that *store*, and needs no route
@@ -51,66 +53,78 @@ def routes_to_syncer(
     return routes
 
 
-def with_keys(
+def with_credentials(
     syncer: Part, sites: list[Part], routes: dict[str, Address | SshTunnel], engine: Engine
 ) -> list[Part]:
     """Give each site its own invite and route, and the syncer the run's keys and settings.
 
     `engine` is the syncer's engine. Returns the syncer followed by the sites.
     """
-    folder = engine.folder
-    invite = read_invite(folder.invite)
-    tunnel_key = ""  # the private SSH key for all sites' tunnels; empty if none can be opened
-    if engine.takes_tunnels and not syncer.has_store:
-        if not folder.tunnel_key.exists():
-            write_private(folder.tunnel_key, new_key().encode())
-        tunnel_key = folder.tunnel_key.read_text()
+    folder = engine.folder  # the run's folder on this machine
+    run_invite = read_invite(folder.invite)
+    may_have_tunnels = engine.takes_tunnels and not syncer.has_store
+    tunnel_key = _private_tunnel_key(folder) if may_have_tunnels else ""
     host = _listening_host(syncer, routes, engine)
-    parts = [_syncer_with_keys(syncer, folder, host, tunnel_key)]
+    parts = [_syncer_with_credentials(syncer, folder, host, tunnel_key)]
     for site in sites:
         route = routes.get(site.name)
-        site_invite = replace(invite, pass_=_own_invite(folder, site.name).pass_)
+        # Take only the pass from the site's saved invite, and the rest from the run's current one.
+        site_invite = replace(run_invite, pass_=_saved_site_invite(folder, site.name).pass_)
+        tunnel = None
         if isinstance(route, Address):
             site_invite = replace(site_invite, addresses=(route,))
-        tunnel = structs.replace(route, key=tunnel_key) if isinstance(route, SshTunnel) else None
+        elif isinstance(route, SshTunnel):
+            tunnel = structs.replace(route, key=tunnel_key)
         parts.append(structs.replace(site, invite=text_of(site_invite).decode(), tunnel=tunnel))
-    return [structs.replace(part, run_id=invite.run_id) for part in parts]
+    return [structs.replace(part, run_id=run_invite.run_id) for part in parts]
+
+
+def _private_tunnel_key(folder: RunFolder) -> str:
+    """The SSH key with which all sites open their tunnels. It is created on first use."""
+    if not folder.tunnel_key.exists():
+        write_private(folder.tunnel_key, new_key().encode())
+    return folder.tunnel_key.read_text()
 
 
 def _listening_host(syncer: Part, routes: dict[str, Address | SshTunnel], engine: Engine) -> str:
     """The interface that the syncer listens on: loopback, unless sites connect directly."""
-    is_in_cluster = not (engine.on == HERE or engine.takes_tunnels)
+    if syncer.has_store:  # no site connects to it
+        return LOOPBACK
+    # Loopback is only of use on the user's own machine, or where sites can tunnel to it over SSH.
+    can_use_loopback = engine.on == HERE or engine.takes_tunnels
     has_remote_callers = any(
         isinstance(route, Address) and not is_loopback(route.host) for route in routes.values()
     )
-    needs_open_port = bool(syncer.table.address) or is_in_cluster or has_remote_callers
-    return "0.0.0.0" if needs_open_port and not syncer.has_store else LOOPBACK
+    needs_open_port = bool(syncer.table.address) or not can_use_loopback or has_remote_callers
+    return "0.0.0.0" if needs_open_port else LOOPBACK
 
 
-def _syncer_with_keys(syncer: Part, folder: RunFolder, host: str, tunnel_key: str) -> Part:
-    """Add the run's keys and settings to the syncer, and the public key of the sites' tunnels."""
+def _syncer_with_credentials(syncer: Part, folder: RunFolder, host: str, tunnel_key: str) -> Part:
+    """Add the run's keys and settings to the syncer, and the public key of the sites' tunnels.
+
+    `host` is the interface to listen on. `tunnel_key` is empty if no tunnels can be opened.
+    """
     keys = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
     # `earlier_account` has the time and cost so far, if the run continues an unfinished one.
     paths = (*keys, folder.earlier_account)
     files = {
         str(path.relative_to(folder.root)): path.read_text() for path in paths if path.exists()
     }
-    saved = read_run_file(folder.resolved).with_table("service", host=host)
-    settings = tomli_w.dumps(to_plain(saved))
+    all_settings = read_run_file(folder.resolved).with_table("service", host=host)
+    settings_toml = tomli_w.dumps(to_plain(all_settings))
     # With an address of its own, the syncer is reached without tunnels.
     authorized = public_key(tunnel_key) if tunnel_key and not syncer.table.address else ""
-    return structs.replace(syncer, public_key=authorized, settings=settings, files=files)
+    return structs.replace(syncer, public_key=authorized, settings=settings_toml, files=files)
 
 
 def with_relay(part: Part, port: int) -> Part:
     """Change a site to reach the syncer through the relay (`relay.py`), at this local port."""
-    invite = replace(
-        invite_in(part.invite.encode(), Path(part.name)), addresses=(Address(LOOPBACK, port),)
-    )
+    invite = invite_in(part.invite.encode(), Path(part.name))  # parses the invite's text
+    invite = replace(invite, addresses=(Address(LOOPBACK, port),))
     return structs.replace(part, invite=text_of(invite).decode(), tunnel=None, is_relayed=True)
 
 
-def _own_invite(folder: RunFolder, name: str) -> Invite:
+def _saved_site_invite(folder: RunFolder, name: str) -> Invite:
     """The invite that is only valid for the site `name`. It is created on first use."""
     path = folder.own_invite(name)
     if not path.exists():

@@ -6,7 +6,8 @@
     syncer_table        completes the run file's [syncer] table, for the place chosen for it
     bare_parts          builds a `Part` from each table: its command, environment and so on
 
-`part_access.py` then adds the invites and keys.
+`part_access.py` then adds the invites and keys. `prices_of` and `read_secrets` read two more inputs
+for the parts from the run file, and `with_earlier_setup` adjusts a syncer that outlives its site.
 
 A *place* (`on` in the run file) is a machine or cluster, such as "ssh://me@box", and
 `places[place]` is the *engine* that accesses it. A run's *store* (`at` in [launch]) is a bucket or
@@ -25,7 +26,7 @@ from msgspec import structs
 
 from atoll.common.protocol.site import KEEPS_OFF_HUB, MARKS, WAIT_FOR_OPTIMIZER
 from atoll.common.store.places import is_bucket
-from atoll.core.placeholders import NO_PLACEHOLDERS, divided
+from atoll.core.placeholders import NO_PLACEHOLDERS, fill_placeholders
 from atoll.core.settings import SettingsError
 from atoll.launcher.atoll_package import atoll_copy_for
 from atoll.launcher.config.sites import HERE, SitesFile, SiteTable
@@ -37,20 +38,28 @@ from atoll.syncer.settings import SyncerSettings
 
 def syncer_candidates(file: SitesFile, places: Places) -> list[SiteTable]:
     """The sites at whose places the syncer may run, the best first."""
-    # Avoid spot machines, then the user's machine, which may be switched off. Prefer a place that
-    # every site can reach through SSH.
+
+    def drawbacks(site: SiteTable) -> tuple[bool, bool, bool]:
+        """What speaks against the site's place, the most serious first."""
+        may_be_switched_off = site.on == HERE  # the user's own machine
+        is_reachable_by_ssh = places[site.on].takes_tunnels
+        return site.spot, may_be_switched_off, not is_reachable_by_ssh
+
     hosts = list(file.sites)
     has_store = bool(file.launch.at)
     if not has_store:  # the run's state would be lost with a spot machine's disk
         hosts = [site for site in hosts if not site.spot] or hosts
-    hosts.sort(key=lambda site: (site.spot, site.on == HERE, not places[site.on].takes_tunnels))
-    return hosts
+    return sorted(hosts, key=drawbacks)
 
 
 def _host_site(place: str, file: SitesFile, places: Places) -> SiteTable | None:
     """The site whose environment a syncer at `place` shares, if there is one."""
-    hosts = syncer_candidates(file, places)
-    return next((site for site in hosts if places[site.on].syncer_on == place), None)
+    for site in syncer_candidates(file, places):
+        # Where a syncer beside this site would run. For a Slurm cluster, that is its login node.
+        beside_site = places[site.on].syncer_on
+        if beside_site == place:
+            return site
+    return None
 
 
 def syncer_table(file: SitesFile, places: Places, place: str) -> SiteTable:
@@ -62,6 +71,8 @@ def syncer_table(file: SitesFile, places: Places, place: str) -> SiteTable:
     table = replace(file.syncer, on=place)
     host = _host_site(place, file, places)
     if host:
+        # Machines that are always paid for are fixed ones, so the two share a machine there.
+        is_preempted_with_host = host.spot and engine.is_always_paid
         # The syncer uses that site's environment, unless [syncer] has settings of its own. A value
         # that equals the one in [launch] was only inherited from there.
         table = replace(
@@ -69,8 +80,7 @@ def syncer_table(file: SitesFile, places: Places, place: str) -> SiteTable:
             setup=host.setup if table.setup == file.launch.setup else table.setup,
             image=host.image if table.image == file.launch.image else table.image,
             folder=table.folder or host.folder,
-            # On a fixed machine, unlike in a cluster, the syncer is preempted with the site.
-            spot=table.spot or (host.spot and engine.is_always_paid),
+            spot=table.spot or is_preempted_with_host,
             options=table.options or engine.syncer_options(host.options),
         )
     has_store = bool(file.launch.at)
@@ -88,14 +98,14 @@ def with_earlier_setup(syncer: Part, engine: Engine) -> Part:
     This is for a syncer that stays on a machine whose site was removed from the run file. It had
     borrowed that site's environment.
     """
-    before = engine.read_syncer()
-    # `brought` describes the uploaded copy of Atoll, and `trainer` the Python that runs that copy.
-    if before is None or not (syncer.brought and before.brought):
+    earlier = engine.read_syncer()
+    atoll_copy = syncer.brought  # None if the machine has its own Atoll, so that none is uploaded
+    if earlier is None or atoll_copy is None or earlier.brought is None:
         return syncer
-    table = replace(syncer.table, setup=before.table.setup, folder=before.table.folder)
-    return structs.replace(
-        syncer, table=table, brought=structs.replace(syncer.brought, trainer=before.brought.trainer)
-    )
+    table = replace(syncer.table, setup=earlier.table.setup, folder=earlier.table.folder)
+    earlier_python = earlier.brought.trainer  # how to find the Python that runs the copy
+    atoll_copy = structs.replace(atoll_copy, trainer=earlier_python)
+    return structs.replace(syncer, table=table, brought=atoll_copy)
 
 
 def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
@@ -104,18 +114,17 @@ def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
     A machine that is always paid for counts for the whole run. Any other site only counts while it
     takes part.
     """
-    prices = {site.name: site.price_per_hour for site in file.sites if site.price_per_hour}
-    # Move the machines that are always paid for out of `prices`.
-    machine_prices = {
-        site.name: prices.pop(site.name)
-        for site in file.sites
-        if site.name in prices and places[site.on].is_always_paid
-    }
+    machine_prices: dict[str, float] = {}
+    site_prices: dict[str, float] = {}
+    for site in file.sites:
+        if site.price_per_hour:
+            prices = machine_prices if places[site.on].is_always_paid else site_prices
+            prices[site.name] = site.price_per_hour
     always_paid_per_hour = file.syncer.price_per_hour + sum(machine_prices.values())
     return {
         "price_per_hour": always_paid_per_hour,
         "machine_prices": machine_prices,
-        "site_prices": prices,
+        "site_prices": site_prices,
     }
 
 
@@ -154,14 +163,15 @@ def _bare_part(
         training_command = table.command
         # Fill in placeholders such as {batch:8}, which is divided among the sites.
         num_expected_sites = settings.protocol.M
-        command, placeholders = divided(table.command, num_expected_sites)
+        command, placeholders = fill_placeholders(table.command, num_expected_sites)
         if placeholders != NO_PLACEHOLDERS:
-            command = shlex.join(shlex.split(command))
+            command = shlex.join(shlex.split(command))  # normalizes the quoting
             env[MARKS] = placeholders.to_text()  # tells the learner what was filled in
 
     atoll_copy = None  # in a container or on this machine, Atoll is installed already
-    if engine.has_shell:
-        atoll_copy = atoll_copy_for(training_command, is_bucket(file.launch.at))
+    if engine.has_shell:  # Atoll logs in to the machine, and uploads a copy of itself
+        uses_bucket = is_bucket(file.launch.at)
+        atoll_copy = atoll_copy_for(training_command, uses_bucket)
     table = replace(
         table,
         command=command,

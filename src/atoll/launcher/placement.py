@@ -79,7 +79,7 @@ def left_off_in(folder: RunFolder) -> list[LeftOff]:
 class PlaceSurvey:
     """Polls places for a run's parts, and compares the answers with the run's records.
 
-    Each place is polled only once, unless `refresh_found` is called.
+    Each place is polled only once, unless `refresh_answers` is called.
     """
 
     def __init__(self, engines: Places, folder: RunFolder) -> None:
@@ -91,7 +91,7 @@ class PlaceSurvey:
         """The run's parts as of the previous `atoll up`, until `save_parts` replaces them."""
         self.left_off = left_off_in(folder)
         """The parts that the run no longer has, oldest entry first, including removed ones."""
-        self.found: dict[str, dict[str, PartState]] = {}
+        self.answered: dict[str, dict[str, PartState]] = {}
         """For each place that has answered, the state of each part there, by name."""
         self.unreachable: dict[str, EngineError] = {}
         """The error of each place that didn't answer."""
@@ -104,11 +104,11 @@ class PlaceSurvey:
 
         def poll_one(place: str) -> None:
             try:
-                self.found[place] = self.engines[place].states()
+                self.answered[place] = self.engines[place].states()
             except EngineError as error:
                 self.unreachable[place] = error
 
-        polled = self.found | self.unreachable
+        polled = self.answered | self.unreachable
         in_parallel(poll_one, [place for place in dict.fromkeys(places) if place not in polled])
 
     def poll_named_and_earlier(self, file: SitesFile) -> None:
@@ -118,17 +118,17 @@ class PlaceSurvey:
 
     def add_answers(self, found: dict[str, dict[str, PartState]]) -> None:
         """Take over the answers of places that were polled elsewhere: their parts' states."""
-        self.found |= found
+        self.answered |= found
 
-    def refresh_found(self) -> None:
+    def refresh_answers(self) -> None:
         """Poll the places that have answered once more, after their parts have changed."""
-        places = list(self.found)
-        self.found = {}
+        places = list(self.answered)
+        self.answered = {}
         self.poll_once(places)
 
     def own_part(self, name: str, place: str) -> PartState | None:
         """A part's state at a place, if the part was found there and belongs to this run."""
-        state = self.found.get(place, {}).get(name)
+        state = self.answered.get(place, {}).get(name)
         if state is None:
             return None
         run_id = state.stamp.partition("-")[0]  # a stamp is "RUN_ID-HASH_OF_CONFIGURATION"
@@ -202,7 +202,7 @@ class PlaceSurvey:
         A part of the same name that the run still uses (`in_use`) is no sign of that.
         """
         if part.on in self.unreachable and not part.is_removed:
-            for place in self.found:
+            for place in self.answered:
                 if self.own_part(part.name, place) and PartAt(part.name, place) not in in_use:
                     return LeftOff(part.name, place)
         return part

@@ -32,7 +32,7 @@ from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
-from atoll.launcher.part_access import routes_to_syncer, with_keys
+from atoll.launcher.part_access import routes_to_syncer, with_credentials
 from atoll.launcher.parts import read_secrets, with_earlier_setup
 from atoll.launcher.placement import PartAt, PlaceSurvey
 from atoll.launcher.places import Places, naming_errors
@@ -120,7 +120,7 @@ class Preparation:
         # Give up the places that neither answer nor are named, or the rescue would fail on them.
         self._survey.record_gone_as_left_off(self._request.file)
         rescue(self._run_name, self._folder, partial(self._say, ""))
-        self._survey.refresh_found()  # poll again, now that the sites have been stopped
+        self._survey.refresh_answers()  # poll again, now that the sites have been stopped
 
     def _build_parts(self, syncer_place: str) -> SyncerSettings:
         """Put the parts into `known`, still without keys, and return the run's settings.
@@ -173,7 +173,7 @@ class Preparation:
             if place in survey.unreachable:
                 raise survey.unreachable[place]
             known.put_parts(self._places[place].check(parts))  # the check may assign GPUs
-            found = survey.found[place]
+            found = survey.answered[place]
             if any(state.is_of_other_run(self._folder.run_ids) for state in found.values()):
                 raise EngineError(
                     f"a run named {run!r} is already up there, but its folder isn't "
@@ -220,7 +220,7 @@ class Preparation:
         self._request.write_folder(settings, syncer, known.has_remote_parts)
         self._record_places()
         syncer = replace(syncer, places=self._used_places())
-        parts = with_keys(syncer, sites, routes, self._places[syncer.table.on])
+        parts = with_credentials(syncer, sites, routes, self._places[syncer.table.on])
         # `adapt` changes nothing, except that `atoll chaos` injects its faults with it.
         known.put_parts(map(self._request.adapt, parts))
         # Sites that an earlier `atoll up` has connected to the syncer through a relay keep it.

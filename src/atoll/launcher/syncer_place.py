@@ -1,6 +1,8 @@
 """Chooses the syncer's *place*: the machine or cluster where it runs, such as "ssh://me@box".
 
-The syncer has to be able to read the run's *log*: its state, including the model.
+The syncer has to be able to read the run's *log*: its state, including the model. A place is
+*named* if the current command or run file lists it. The `PlaceSurvey` has polled these places and
+the earlier ones, and has an *engine* to access each. `HERE` is the user's own machine.
 
     the log is                                    the syncer
     not begun yet                                 goes to the best place
@@ -21,6 +23,7 @@ from typing import NamedTuple
 
 from atoll.common.store.log.reader import LOG, has_begun
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, SYNCER, SitesFile
 from atoll.launcher.engines import Engine
 from atoll.launcher.node.part import syncers_store
@@ -47,8 +50,7 @@ def place_syncer(survey: PlaceSurvey, file: SitesFile) -> Placement:
     chosen = file.syncer.on  # empty if the user leaves the choice to Atoll
     has_store = bool(file.launch.at)
     if has_store:  # the log is in a bucket or shared folder, so the syncer can run anywhere
-        previous = dict(survey.recorded).get(SYNCER, "")
-        return Placement(_free_choice(survey, file, previous))
+        return Placement(_free_choice(survey, file, _previous_place(survey)))
     log_place = _place_of_log(survey, named)
     if log_place is None:
         return Placement(chosen or _best_host(survey, file))
@@ -60,6 +62,12 @@ def place_syncer(survey: PlaceSurvey, file: SitesFile) -> Placement:
             f"the run's log is on {log_place}, so the syncer can't move: restore [syncer] on"
         )
     return Placement(log_place)
+
+
+def _previous_place(survey: PlaceSurvey) -> str:
+    """Where the previous `atoll up` put the syncer; empty if there was none."""
+    place_by_name = dict(survey.recorded)
+    return place_by_name.get(SYNCER, "")
 
 
 def _free_choice(survey: PlaceSurvey, file: SitesFile, previous: str) -> str:
@@ -74,61 +82,77 @@ def _free_choice(survey: PlaceSurvey, file: SitesFile, previous: str) -> str:
 def _place_of_log(survey: PlaceSurvey, named: list[str]) -> str | None:
     """The place whose disk should have the run's log; None if no syncer can have begun one."""
     folder = survey.folder
-    previous = dict(survey.recorded).get(SYNCER)
-    if not previous and folder.resolved.exists() and has_begun(folder.blobs()):
+    previous = _previous_place(survey)
+    has_saved_settings = folder.resolved.exists()
+    if not previous and has_saved_settings and _has_local_log(folder):
         previous = HERE  # the syncer was started manually
     if not previous:
         return None
     if previous in named:
         return previous
-    if not (folder.syncer_ran_flag.exists() or previous in survey.found):
+    if not (folder.syncer_ran_flag.exists() or previous in survey.answered):
         return None  # the syncer has never answered, and its machine is gone
     # The user may have named the same machine with a new address.
     new_addresses = (place for place in named if survey.has_moved(SYNCER, previous, place))
     return next(new_addresses, previous)
 
 
+def _has_local_log(folder: RunFolder) -> bool:
+    """Whether a log has been begun where the run's folder on this machine says that it is."""
+    return has_begun(folder.blobs())
+
+
 def _why_log_is_lost(survey: PlaceSurvey, place: str, named: list[str]) -> str:
     """Why the run's log at `place` is lost; empty if it isn't, as far as we know."""
     if place in survey.unreachable and place not in named:
         return f"the syncer's machine, {place}, doesn't answer"
-    if place in survey.found and has_lost_log(survey.engines[place], SYNCER in survey.found[place]):
-        return f"the syncer's disk ({place}) no longer has the run's log"
+    if place in survey.answered:
+        has_syncer_part = SYNCER in survey.answered[place]
+        if has_lost_log(survey.engines[place], has_syncer_part):
+            return f"the syncer's disk ({place}) no longer has the run's log"
     return ""
 
 
 def _best_host(survey: PlaceSurvey, file: SitesFile) -> str:
     """The best place for a new syncer. Of SSH machines, the first that most sites reach."""
     candidates = syncer_candidates(file, survey.engines)
+    # `syncer_on` is where a syncer beside a site runs, such as the login node of a Slurm cluster.
     hosts = [survey.engines[site.on].syncer_on for site in candidates]
-    answering = [place for place in dict.fromkeys(hosts) if place in survey.found]
+    answering = [place for place in dict.fromkeys(hosts) if place in survey.answered]
     if not answering:  # the caller will report this place's error
         return hosts[0]
     with_ssh = [place for place in answering if survey.engines[place].takes_tunnels]
-    if file.launch.at or len(with_ssh) < 2:  # no site connects to it, or there is no choice
+    has_store = bool(file.launch.at)
+    if has_store or len(with_ssh) < 2:  # no site connects to the syncer, or there is no choice
         return answering[0]
+    return _reached_by_most_sites(survey, file, with_ssh)
+
+
+def _reached_by_most_sites(survey: PlaceSurvey, file: SitesFile, with_ssh: list[str]) -> str:
+    """The first of these SSH machines that the most sites can connect to."""
     site_places = {site.on for site in file.sites}
-    sites = [survey.engines[place] for place in site_places if place in survey.found]
+    sites = [survey.engines[place] for place in site_places if place in survey.answered]
     num_reached: dict[str, int] = {}  # for each place, how many sites' places reach it
     for place in with_ssh:
         num_reached[place] = sum(in_parallel(survey.engines[place].is_reached_by, sites))
         if num_reached[place] == len(sites):
-            break
+            break  # no later place can do better
     return max(num_reached, key=num_reached.__getitem__)
 
 
 def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
     """Whether the syncer has run before, but the disk at the engine's place lacks the run's log.
 
-    `has_syncer_part` says whether the place still knows the syncer. It decides if the engine can't
-    list files.
+    Some engines can't list files. Then the log counts as lost unless `has_syncer_part`: the engine
+    still lists the syncer among the things that it has started there.
     """
     folder = engine.folder
     if not folder.syncer_ran_flag.exists():
         return False
     if engine.on == HERE:
-        return not has_begun(folder.blobs())
-    nodes = engine.files(SYNCER)
-    if not nodes:  # this engine can't list the syncer's files
+        return not _has_local_log(folder)
+    files_by_machine = engine.files(SYNCER)
+    if not files_by_machine:  # this engine can't list the syncer's files
         return not has_syncer_part
-    return not nodes[0].has_files_in(syncers_store(engine.run, folder.run_id) / LOG)
+    log_folder = syncers_store(engine.run, folder.run_id) / LOG
+    return not files_by_machine[0].has_files_in(log_folder)

@@ -336,7 +336,7 @@ class Launch:
             now_s=time.monotonic(),
             status=poll.status,
             why_silent=poll.why,
-            states=survey.found,
+            states=survey.answered,
             errors=errors,
             silent_s=poll.silent_s,
         )

@@ -107,7 +107,7 @@ class Leaving:
         operations.backup.release()
         if self._channel.has_run_ended:
             # `atoll down` uses the model's copy if the syncer's disk is lost.
-            operations.saved.finish(keeps=site.is_under_up())
+            operations.saved.finish(keep_files=site.is_under_up())
         self._notice.forget()  # restore the script's own signal handlers
         if self._channel.has_run_ended:
             site.report(RunEnded())

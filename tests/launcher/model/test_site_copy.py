@@ -64,7 +64,7 @@ def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> 
             with saved.changing(fragment, Version(version, "digest"), saves=False):
                 shard.advance(fragment, updates)
         saved.stop(limit_s=60)
-        saved.finish(keeps=True)
+        saved.finish(keep_files=True)
     return folders
 
 

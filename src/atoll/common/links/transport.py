@@ -248,7 +248,7 @@ class Transport(ABC):
 
         def read_all_tiles(chain: Chain) -> Update:
             download = Download(
-                chain, tiles, base, own=own_files, is_served=self.is_served, kept=kept
+                chain, tiles, base, own_files=own_files, is_served=self.is_served, arrivals=kept
             )
 
             def read(connection: Connection, tile: int) -> None:

@@ -25,7 +25,7 @@ from atoll.common.protocol.sanitize import model_files_in
 from atoll.launcher.model.parameters import LazyTensors, NotPublishedError, Parameters
 from atoll.learner.distributed.division import Box, Division
 from atoll.learner.distributed.saved_shard import (
-    DESCRIPTION,
+    DESCRIPTION_FILE,
     READ_ERRORS,
     ShardDescription,
     fragment_file,
@@ -95,12 +95,12 @@ def _newest_shards(folders: Sequence[Path], run_id: str | None) -> list[_Shard]:
     There may be leftover folders, because the site may have had a different number of processes
     earlier.
     """
-    described = [folder for folder in folders if (folder / DESCRIPTION).exists()]
-    described.sort(key=lambda folder: (folder / DESCRIPTION).stat().st_mtime)
+    described = [folder for folder in folders if (folder / DESCRIPTION_FILE).exists()]
+    described.sort(key=lambda folder: (folder / DESCRIPTION_FILE).stat().st_mtime)
     by_rank = {}
     for folder in described:
         description = msgspec.json.decode(
-            (folder / DESCRIPTION).read_bytes(), type=ShardDescription
+            (folder / DESCRIPTION_FILE).read_bytes(), type=ShardDescription
         )
         if run_id in (None, description.run_id):
             by_rank[description.rank] = _Shard(folder, description)  # replaces an older one

@@ -41,13 +41,13 @@ from atoll.tensors.published import Version
 from atoll.tensors.raw_bytes import byte_view
 from atoll.threads import log_crash, new_thread
 
-EVERY_S = 5.0
+MIN_SAVE_INTERVAL_S = 5.0
 """A fragment is saved at most this often."""
-WRITTEN_PER_S = 32 << 20
+MAX_BYTES_PER_S = 32 << 20
 """The most that all processes on a machine write together, in bytes per second on average."""
-LEFT_FREE_BYTES = 256 << 20
+MIN_FREE_BYTES = 256 << 20
 """Nothing is written to a disk that is this full, because the syncer's log may be on it."""
-DESCRIPTION = "shard.json"
+DESCRIPTION_FILE = "shard.json"
 READ_ERRORS = (OSError, SafetensorError, LookupError, ValueError, RuntimeError, msgspec.DecodeError)
 """What reading a missing, damaged or foreign file can raise."""
 
@@ -79,13 +79,13 @@ def fragment_file(folder: Path, fragment: int) -> Path:
     return folder / f"{fragment}.safetensors"
 
 
-def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
+def read_fragment(path: Path, identity: str) -> tuple[Tensor, tuple[int, str]]:
     """A file's values, and their version and digest. Raises one of `READ_ERRORS`, also if it wasn't
-    written for the run and shard that `about` identifies (`shard_identity`).
+    written for the run and shard with this `identity` (see `shard_identity`).
     """
     with safe_open(path, "pt") as file:
         metadata = file.metadata() or {}
-        if metadata.get("about") != about:
+        if metadata.get("about") != identity:
             raise ValueError("it is from another run, or another number of processes")
         values = file.get_tensor("values")
     if metadata["crc32"] != _crc(values, metadata["version"]):
@@ -118,10 +118,18 @@ def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
 class SavedShard:
     """Saves the shard `values` in `folder`, and loads it from there. Does nothing without a folder.
 
-    `values` has one flat float32 tensor for each fragment. `about` is the `shard_identity`, and a
-    file is only loaded if it has the same. `machine_bytes` is the size of all shards on the site's
-    fullest machine, which determines how often a fragment may be saved. `share_done` returns the
-    run's progress from 0 to 1, which is recorded in each file.
+    `values` has one flat float32 tensor for each fragment. `identity` is from `shard_identity`, and
+    a file is only loaded if it has the same. `machine_bytes` is the size of all shards on the
+    site's fullest machine, which determines how often a fragment may be saved. `share_done` returns
+    the run's progress from 0 to 1, which is recorded in each file.
+
+    The calls come in this order:
+
+        load       at the start, for each fragment
+        is_due     before an install. The first process's answer is passed to all as `saves`
+        changing   around the install
+        stop       when the site leaves
+        finish     after that, only if the run is over
 
     The writing thread reads `values` without a lock, so that it never delays an install. Instead,
     it discards its file if the fragment has changed meanwhile (`_in_memory`).
@@ -130,14 +138,14 @@ class SavedShard:
     def __init__(
         self,
         folder: Path | None,
-        about: str,
+        identity: str,
         values: Sequence[Tensor],
         share_done: Callable[[], float],
         machine_bytes: int,
     ):
-        self._folder, self._about, self._values = folder, about, values
+        self._folder, self._identity, self._values = folder, identity, values
         self._share_done = share_done
-        self._save_interval_s = max(EVERY_S, machine_bytes / WRITTEN_PER_S)
+        self._save_interval_s = max(MIN_SAVE_INTERVAL_S, machine_bytes / MAX_BYTES_PER_S)
         """The least time between two saves of the same fragment."""
         self._last_due_at_s = [-math.inf] * len(values)
         """For each fragment, when `is_due` last said to save it."""
@@ -148,7 +156,7 @@ class SavedShard:
         self._is_stopped = False
         self._has_warned = False
         self.description: ShardDescription | None = None
-        """The content of `shard.json`. `join` sets it before the first install."""
+        """The content of `shard.json`. It is set when the site joins, before any install."""
         self._save_queue = queue.SimpleQueue[tuple[int, Version] | None]()
         """The fragments and versions that the thread should save. None ends the thread."""
         self._thread = new_thread("shard", self._save_queued, on_crash=log_crash)
@@ -159,7 +167,7 @@ class SavedShard:
             return None
         path = fragment_file(self._folder, fragment)
         try:
-            values, version = read_fragment(path, self._about)
+            values, version = read_fragment(path, self._identity)
             self._values[fragment].copy_(values)
         except FileNotFoundError:
             return None
@@ -200,15 +208,13 @@ class SavedShard:
             self._thread.join(limit_s)
         self._is_stopped = True
 
-    def finish(self, keeps: bool) -> None:
-        """After `stop`, if the run is over: save the final model if `keeps`, or delete the
-        files.
-        """
+    def finish(self, keep_files: bool) -> None:
+        """Bring the files up to date with the final model, or else delete them."""
         if self._folder is None:
             return
-        if not keeps:
+        if not keep_files:
             with suppress(OSError):
-                delete_own(self._folder, IN_MODEL_COPY)
+                delete_own(self._folder, IN_MODEL_COPY)  # only the file names that Atoll uses
             return
         if self._thread.is_alive():
             self._thread.join()
@@ -243,18 +249,18 @@ class SavedShard:
         values, folder = self._values[fragment], temporary.parent
         folder.mkdir(parents=True, exist_ok=True)
         # Write the description with the first file, as the folder may have one from another run.
-        is_described = any(self._on_disk) and (folder / DESCRIPTION).exists()
+        is_described = any(self._on_disk) and (folder / DESCRIPTION_FILE).exists()
         if self.description is not None and not is_described:
-            write_whole(folder / DESCRIPTION, msgspec.json.encode(self.description).decode())
+            write_whole(folder / DESCRIPTION_FILE, msgspec.json.encode(self.description).decode())
         version_json = json.dumps([version.version, version.digest])
         metadata = {
-            "about": self._about,
+            "about": self._identity,
             "version": version_json,
             "crc32": _crc(values, version_json),
+            "share_done": str(self._share_done()),
         }
-        metadata["share_done"] = str(self._share_done())
-        if shutil.disk_usage(folder).free < values.nbytes + LEFT_FREE_BYTES:
-            raise OSError(f"{folder} would leave less than {LEFT_FREE_BYTES >> 20} MiB free")
+        if shutil.disk_usage(folder).free < values.nbytes + MIN_FREE_BYTES:
+            raise OSError(f"{folder} would leave less than {MIN_FREE_BYTES >> 20} MiB free")
         with temporary.open("wb") as file:
             file.write(_header(values, metadata))
             file.write(byte_view(values))

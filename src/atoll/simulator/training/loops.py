@@ -22,7 +22,7 @@ from torch import Tensor
 
 from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job, RunRules, assign
 from atoll.core.messages import RunProgress
-from atoll.core.placeholders import divided, division_of
+from atoll.core.placeholders import division_of, fill_placeholders
 from atoll.core.plans import Plan
 from atoll.core.received import Received
 from atoll.core.workload.dealing import LoaderState
@@ -167,7 +167,7 @@ class PlaceholderScript(Script):
             command = f"{task.batch_size} {{length:{task.steps}}}"
         else:
             command = f"{{batch:{task.batch_size}}} {task.steps}"
-        command, self._placeholders = divided(command, self.num_sites)
+        command, self._placeholders = fill_placeholders(command, self.num_sites)
         self._batch_size, self.own_steps = map(int, command.split())
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:

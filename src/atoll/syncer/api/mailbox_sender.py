@@ -59,8 +59,7 @@ class _LetterLink(Link):
         one.
         """
         if not self.is_closed:
-            self._replies.frame = frame
-            self._replies.has_news.set()
+            self._replies.queue_control_message(frame)
 
     def close(self, code: int, reason: str) -> None:
         """Close the link, and tell `Reception` that it has ended."""
@@ -151,8 +150,7 @@ class LetterSender:
                 await self._checks.check_pass(self.pass_, self._postbox.learner, self, COSTLY_S)
         except Refusal as error:
             result = self._checks.refused(error)
-            self._replies.refused = Answered(0, result.status, result.body)
-            self._replies.has_news.set()
+            self._replies.queue_refusal(Answered(0, result.status, result.body))
         if letter.is_last:
             self.abort("the connection was closed")
 
@@ -169,11 +167,7 @@ class LetterSender:
                 task = self._mailbox.start(self._answer(asked, letter.protocol))
                 self._command_tasks.add(task)
                 task.add_done_callback(self._command_tasks.discard)
-        self._replies.answers = {
-            number: answer
-            for number, answer in self._replies.answers.items()
-            if number in self._started_commands
-        }
+        self._replies.keep_only_answers_to(self._started_commands)
 
     async def _pass_on_control_message(self, letter: Letter) -> None:
         """Pass a control message to the driver, with the checks of a control connection."""
@@ -207,8 +201,7 @@ class LetterSender:
             log.exception("a command in a letter failed")
             result = Result(500)
         if asked.number in self._started_commands:  # the process still waits for it
-            self._replies.answers[asked.number] = Answered(asked.number, result.status, result.body)
-            self._replies.has_news.set()
+            self._replies.queue_answer(Answered(asked.number, result.status, result.body))
 
     async def _run_command(self, asked: Asked, protocol: int) -> Result:
         """Apply the same checks as to an HTTP request, and run the command."""

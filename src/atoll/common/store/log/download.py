@@ -30,7 +30,7 @@ from atoll.tensors.tiles import Tile, bytes_of
 
 Arrivals = dict[int, tuple[Version, TileUpdate]]
 """The progress of a download, by tile number: which version of the tile the reader can compute so
-far, and the files that it has to apply for that.
+far, and the files that it has to apply for that. An empty `TileUpdate()` has no files to apply.
 """
 
 
@@ -49,11 +49,11 @@ class Download:
     to 19, or a merger's sum of these if that is smaller.
 
     * `base` is the version that the reader has, if any.
-    * `own` returns the reader's initial weights as tile files, and is only used without `base`.
-      Tiles that equal version 0 aren't downloaded, as when all sites load the same pretrained
-      model.
+    * `own_files` returns the reader's initial weights as tile files, and is only used without
+      `base`. Tiles that equal version 0 aren't downloaded, as when all sites load the same
+      pretrained model.
     * `is_served` means that the files come from a merger, which can add up increments for us.
-    * `kept` receives each tile as it arrives. Pass it again to resume, even with a newer chain.
+    * `arrivals` receives each tile that is read. Pass it again to resume, even with a newer chain.
     """
 
     def __init__(
@@ -61,21 +61,25 @@ class Download:
         chain: Chain,
         tiles: Sequence[Tile],
         base: Version | None,
-        own: Callable[[], Sequence[TileFile]] | None = None,
+        own_files: Callable[[], Sequence[TileFile]] | None = None,
         is_served: bool = False,
-        kept: Arrivals | None = None,
+        arrivals: Arrivals | None = None,
     ) -> None:
         self._chain = chain
         self._tiles = tiles
         self._is_served = is_served
         self._checksums = base.checksums if base else {}
-        """The checksums of the reader's own values, by version."""
-        self._arrivals: Arrivals = {} if kept is None else kept
+        """The checksums of the reader's values in versions that it has had. A digest only covers
+        the files, so these are what reveals values that were damaged in the reader's memory.
+        """
+        self._arrivals: Arrivals = {} if arrivals is None else arrivals
         self._check_own_copy()
         if base is not None:
             self._start_from_base(base)
-        elif own is not None and not self._arrivals and self._are_increments_cheaper(0):
-            self._start_from_own_weights(own())
+        elif (
+            own_files is not None and not self._arrivals and self._are_increments_cheaper(version=0)
+        ):
+            self._start_from_own_weights(own_files())
 
     def _check_own_copy(self) -> None:
         """Raise CopyDiffers if the reader has had the full copy's version, with other values."""
@@ -99,11 +103,11 @@ class Download:
         """Reuse each of the reader's own tiles that equals the tile in version 0."""
         full = self._chain.full
         own_digests = [tile_digest(file.body) for file in own]
-        # Once a snapshot has replaced version 0, the chain no longer lists its tiles' digests. Then
-        # we guess that all our tiles are right. `_verified_increments` tests this guess: only the
-        # true digests of version 0 lead to the digest of the newest version.
+        # Once the full copy is newer than version 0, the chain no longer lists the digests of
+        # version 0's tiles. Then we guess that all our tiles are right. `_verified_increments`
+        # tests this guess: only the true digests lead to the digest of the newest version.
         initial_digests = full.tiles if full.version == 0 else own_digests
-        initial = Version(0, version_digest("", initial_digests))
+        initial = Version(0, version_digest(previous="", tiles=initial_digests))
         if self._verified_increments(initial) is None:
             return
         for number, file in enumerate(own):
@@ -160,15 +164,18 @@ class Download:
         increments = None
         if start is not None and self._are_increments_cheaper(start.version):
             increments = self._verified_increments(start)
+        # The three ways from the top of this file. With `increments`, it is the first.
         if increments is None:  # the reader has no usable version of this tile
-            if self._summed_bytes() < self._stored_bytes():
+            if self._summed_bytes() < self._stored_bytes():  # "summed"
                 # A merger sends us the sum. From a store we add it up now, which saves memory.
                 values = reader.download_values(chain, tile, self._is_served)
                 return TileUpdate(full=TileFile.of("fp32", values))
-            update = TileUpdate(full=reader.file(chain.full, tile))
-            increments = chain.needed[1:]
+            update = TileUpdate(full=reader.file(chain.full, tile))  # "stored"
+            increments = chain.needed[1:]  # those after the full copy
         files = tuple(reader.files(increments, tile))
-        if tile.is_buffer and files:  # this file replaces the values, instead of adding to them
+        if tile.is_buffer and files:
+            # For a module's buffers, an increment has the values themselves instead of a change,
+            # so `reader.files` has only read the newest.
             return TileUpdate(full=files[0])
         return update.then(TileUpdate(increments=files))
 
