@@ -25,7 +25,7 @@ ifeq ($(MAKECMDGOALS)$(wildcard $(STAMP)),demo)
 STAMP := $(VENV)/.atoll-demo
 TOOLS :=
 endif
-EXTRAS := dev,browser,deepspeed,diffusers,s3-server,hf,ignite,jax,lightning,plots,ray,sentences,trainers
+EXTRAS := dev,browser,deepspeed,diffusers,docs,s3-server,hf,ignite,jax,lightning,plots,ray,sentences,trainers
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000
@@ -76,6 +76,7 @@ FORCE:
 $(EXTRAS_STAMP): $(STAMP)
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
 		--venv-flags='$(VENV_FLAGS)' --extras $(EXTRAS) --stamp $@
+	@touch $(DOCS_STAMP)
 
 $(DOCS_STAMP): $(STAMP)
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
@@ -112,8 +113,8 @@ test: $(STAMP)
 		--ignore tests/integrations --ignore tests/test_structure.py $(PYTEST_FLAGS)
 
 # Whole runs often wait, so these have more workers than a small machine has cores.
-LONG := $(PYTEST) -n 5 --dist loadgroup --no-loadscope-reorder \
-	--ignore tests/core --ignore tests/contract
+PARALLEL := $(PYTEST) -n 5 --dist loadgroup --no-loadscope-reorder
+LONG := $(PARALLEL) --ignore tests/core --ignore tests/contract
 
 test-scenarios: $(EXTRAS_STAMP)
 	$(LONG) -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
@@ -127,14 +128,14 @@ test-long: $(EXTRAS_STAMP)
 
 # They use no clock, so CI runs them beside its other stages.
 test-simulated: $(STAMP)
-	$(PYTEST) -n 2 -m 'slow and not heavy' -p no:cacheprovider --timeout 0 \
+	$(PYTEST) -n 2 -m 'slow and not extended and not heavy' -p no:cacheprovider --timeout 0 \
 		tests/core tests/contract $(PYTEST_FLAGS)
 
 # $(call recorded,FILTER): a prefix that writes tests/passed.toml, unless only some tests are run.
 recorded = $(if $(strip $(1)),,$(BIN)/python scripts/suites.py $@)
 
 test-extended: $(EXTRAS_STAMP)
-	$(call recorded,$(PYTEST_FLAGS)) $(LONG) -m 'extended and not heavy' $(PYTEST_FLAGS)
+	$(call recorded,$(PYTEST_FLAGS)) $(PARALLEL) -m 'extended and not heavy' $(PYTEST_FLAGS)
 
 test-power: $(EXTRAS_STAMP)
 	@$(call recorded,$(BUGS)) $(BIN)/python -u scripts/plant_bugs.py $(BUGS)

@@ -25,6 +25,7 @@ def task(monkeypatch: pytest.MonkeyPatch) -> Classifier:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_labels_of_a_slow_site_are_learned(task: Classifier) -> None:
     cell = Cell(task.name, 2, False, "slow")
     before, now = cell.run(task, 0, run={"data": "iid"}), cell.run(task, 0)

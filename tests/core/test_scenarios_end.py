@@ -245,7 +245,12 @@ def test_syncers_link_is_named_if_all_sites_share_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("params", "mbit_s", "num_processes"), [(4e7, 1000, 1), (2e9, 8000, 8), (2e9, 300, 2)]
+    ("params", "mbit_s", "num_processes"),
+    [
+        (4e7, 1000, 1),
+        pytest.param(2e9, 8000, 8, marks=pytest.mark.extended),
+        pytest.param(2e9, 300, 2, marks=pytest.mark.extended),
+    ],
 )
 def test_slower_world_makes_the_same_run(params: float, mbit_s: float, num_processes: int) -> None:
     """Steps, links and merges all take longer, and none of Atoll's constants changes."""

@@ -235,10 +235,13 @@ def given() -> dict[str, Any]:
 SNIPPETS = [*blocks("python")]
 
 
+def snippets_of(page: Path) -> object:
+    marks = [pytest.mark.extended] if page.name == "simulate.md" else []  # it trains several models
+    return pytest.param(page, id=page.name, marks=marks)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "page", sorted({each.page for each in SNIPPETS}), ids=lambda page: page.name
-)
+@pytest.mark.parametrize("page", [*map(snippets_of, sorted({each.page for each in SNIPPETS}))])
 def test_snippets_in_the_docs_run(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ SCENARIOS = [
         (Site("ann", ACCELERATE), Site("bob", ACCELERATE, is_slow=True)),
         kills=("bob",),
         are_cut_off=("bob",),
+        is_extended=True,
     ),
     Scenario(
         "loop, two mergers, slow site, kills",
@@ -147,6 +148,7 @@ SCENARIOS = [
         Sentences(),
         (Site("ann", f"{TRL_LORA} trips"), Site("bob", f"{TRL_LORA} orders")),
         imports=("trl.cli", "trl.trainer.sft_trainer"),
+        is_extended=True,
     ),
 ]
 
