@@ -1,6 +1,14 @@
 """The settings for merging: the codecs, the merge rule, and the outer optimizer.
 
-They are in their own module so that reading a run file doesn't import torch.
+A merge averages the sites' *pseudo-gradients* (their changes to the weights) by a *rule*. The
+*outer optimizer* applies the average, which gives a new *version* of the weights. A *codec*
+compresses the pseudo-gradients (the *uplink*) or the versions (the *downlink*).
+
+The docstrings of the fields are copied to docs/settings.md, so they describe a run file. It may say
+`auto`, which the syncer replaces with a value: these classes never contain it. A run file can't set
+a field that is marked `INTERNAL`.
+
+The settings are in their own module so that reading a run file doesn't import torch.
 """
 
 from __future__ import annotations
@@ -19,6 +27,10 @@ CODECS: tuple[Codec, ...] = get_args(Codec)
 BITS: Mapping[Codec, int] = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2}
 """The bits per value in each codec, not counting the scales."""
 Rule = Literal["lifted", "mean", "rda"]
+"""How to average (`merge.py`). `mean` is the weighted mean. `lifted` then makes each matrix about
+equally strong in all directions. `rda` (radial-directional average) averages lengths and directions
+separately.
+"""
 Start = Literal["new", "trained", "adapter", "unknown"]
 """What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` detects
 which.
@@ -26,13 +38,15 @@ which.
 
 
 def codec_of(coding: Coding, usual: Codec) -> Codec:
-    """Resolve a `Coding` to a codec. `usual` is the codec in the run's settings."""
+    """The codec for one transfer. Its `coding` is "int2" for slow links, or else "usual", which
+    stands for the codec in the run's settings: `usual`.
+    """
     return usual if coding == "usual" else coding
 
 
 def uplink_codecs(usual: Codec) -> list[Codec]:
     """The codecs in which a pseudo-gradient may arrive if the run's uplink codec is `usual`, the
-    largest first.
+    largest first. Only with int4 may a slow link fall back to int2.
     """
     return [usual, "int2"] if usual == "int4" else [usual]
 

@@ -21,7 +21,9 @@ LARGEST = (1 << 53) - 1
 """The largest integer that every JSON parser can represent exactly."""
 LONGEST_TEXT, LONGEST_REMARK = 2000, 400
 LONGEST_PROBLEM = 4000
-"""An encoded problem can't be truncated, so the sender leaves out a longer one."""
+"""A *problem* is an error's type and facts, encoded as text (`core/problems.py`). It can't be
+truncated, so the sender leaves out a longer one.
+"""
 MAX_ITEMS = 1 << 16
 """The most items in any tuple of a message."""
 MAX_METRICS = 32
@@ -64,28 +66,33 @@ _COUNTS = (
 )
 """The names of the fields that hold a non-negative integer."""
 _LIMITS: dict[str, Limit] = {
+    # Integers
     **dict.fromkeys(_COUNTS.split(), _between(0, LARGEST)),
     "merged_in": _between(-1, LARGEST),
+    "accumulation": _between(1, LARGEST),
+    "division": _between(1, LARGEST_FACTOR**2),
+    # Floats. `LARGEST_FACTOR` is the most by which a run may multiply a learning rate.
     **dict.fromkeys(("step_s", "step_age_s", "fetch_s", "whole_steps"), _between(0, 1e18)),
     **dict.fromkeys(
         ("epochs", "learning_rate", "clipping", "rate_ceiling", "learning_rate_limit"),
         _between(0, 1e18),
     ),
+    **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _between(0, 1)),
+    "rate_factor": _between(1 / LARGEST_FACTOR, LARGEST_FACTOR),
+    "momentum_power": _between(1, 2 * LARGEST_FACTOR),
+    "metrics": _are_metrics,
+    # Texts
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
     **dict.fromkeys(("guesses", "files", "advice"), _text(LONGEST_REMARK)),
-    **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _between(0, 1)),
-    **dict.fromkeys(("id", "declared_as"), _text(0)),  # only the syncer fills in a `Dataset`
-    "learner": is_name,
     "problem": _text(LONGEST_PROBLEM),
+    # These must be empty. They identify a site's dataset, which only the syncer may do.
+    **dict.fromkeys(("id", "declared_as"), _text(0)),
+    # Names and codes
+    "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),
     **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),
-    "rate_factor": _between(1 / LARGEST_FACTOR, LARGEST_FACTOR),
-    "momentum_power": _between(1, 2 * LARGEST_FACTOR),
     **dict.fromkeys(("batch", "reading", "checksum"), _CODE.fullmatch),
-    "accumulation": _between(1, LARGEST),
-    "division": _between(1, LARGEST_FACTOR**2),
-    "metrics": _are_metrics,
 }
 """The check for each field name. A name has the same limit in every message that has it.
 `core/messages.py` and the types that it uses say what the fields mean.

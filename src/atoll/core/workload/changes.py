@@ -13,7 +13,13 @@ A site prints its own lines at its first step. The syncer builds the same lines 
     expect this run is short for 4 sites. With 120 steps and 19 merges, ...
 
 This file decides nothing. It words the site's `Plan` (its job, and what `core/job.py` assigned to
-it) and the run's latest `RunProgress`.
+it) and the run's latest `RunProgress`. The *config* is the user's training as one machine would run
+it. Atoll divides its work among the sites in one of three ways:
+
+    a smaller accumulation   for a trainer, which the run also stops
+    a slice of each batch    for a plain loop, which usually runs to its own end
+    a placeholder            the user writes `{batch:N}` or `{length:N}` in the command, and Atoll
+                             fills in a smaller number before the script starts
 """
 
 from __future__ import annotations
@@ -42,13 +48,17 @@ NOT_COUNTED = (
 )
 TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
 PLACEHOLDER_STEPS: Mapping[BatchRule, str] = {
+    # `{batch:N}` has divided the batch:
     "marked": "the script's whole loop at each site, which saves no time if that counts epochs",
+    # `{length:N}` has divided the length:
     "shortened": "each site runs its own, shorter loop",
 }
 """The `steps` line for loops whose work was divided by placeholders, by `Assignment.batch`."""
 PLACEHOLDER_COST = "The slowest site sets the time, and nobody makes up for one that is lost"
 WHY_WHOLE: Mapping[BatchRule, str] = {
+    # The loop can train on slices, but the run has given it whole batches:
     "sliced": 'no other site is known to have the same data ([run] data = "same" says so)',
+    # Its batch can't or mustn't be divided:
     "turned_off": "the run file says divide_batch = false",
     "reinforcement": "it learns by reinforcement",
     "offloaded": "its optimizer is offloaded, so more steps would cost much time",
@@ -76,6 +86,11 @@ class SiteChanges:
     received: Received = NOTHING
     """What the site's model was seen to receive."""
 
+    @property
+    def _has_slices(self) -> bool:
+        """Whether the site now trains on a slice of each batch. `run.part` is that slice."""
+        return self.run.part != WHOLE
+
     def by_subject(self) -> dict[str, str]:
         """The text of each line by its subject, such as "batch". Empty lines are left out."""
         plan = self.plan
@@ -84,11 +99,12 @@ class SiteChanges:
             sentences = {"lr": self._learning_rate(Plan())} if is_scaled else {}
         else:
             sentences = self._describe_plan(plan)
-        if is_short(self.run.extent):
+        if is_short(self.run.extent):  # too few expected steps or rounds for a good model
             sentences["expect"] = outlook(self.run.extent)
         return {subject: text for subject, text in sentences.items() if text}
 
     def _describe_plan(self, plan: Plan) -> dict[str, str]:
+        # What Atoll has guessed about the script, in the form of `[job]` settings.
         facts = filter(None, [plan.remarks.guesses, f'training = "{plan.job.training}"'])
         return {
             "batch": self._batch(plan),
@@ -102,48 +118,54 @@ class SiteChanges:
 
     def _batch(self, plan: Plan) -> str:
         job, assignment = plan.job, plan.assignment
-        if self.run.part != WHOLE:  # the site trains on a slice of each batch
-            size = job.data.batch_size
-            samples = len(self.run.part.of(range(size), job.least_rows))
-            cost = f". {SMALL_SLICES}" if job.least_rows > MIN_SLICE_SAMPLES else ""
+        if self._has_slices:
+            size, min_samples = job.data.batch_size, job.least_rows
+            samples = len(self.run.part.of(range(size), min_samples))
+            # The smallest slice is raised for a model with BatchNorm, or by the user.
+            cost = f". {SMALL_SLICES}" if min_samples > MIN_SLICE_SAMPLES else ""
             return f"a slice of {samples} of the {size} samples in each batch ({TURN_OFF}){cost}"
         if assignment.batch in PLACEHOLDER_RULES:
             divided = f"a placeholder in the command has divided it by {assignment.division}"
             return divided if assignment.division > 1 else "as in the command"
         why_whole = WHY_WHOLE.get(assignment.batch, "").format(job=job)
-        if assignment.ends_itself:
+        if assignment.ends_itself:  # a plain loop, which takes all its steps at every site
             return f"whole, so no time is saved: {why_whole}"
+        # From here on, the run stops the training. The advice suggests placeholders.
         advice = f". For a better model, {plan.remarks.advice}" if plan.remarks.advice else ""
         if assignment.division == 1:
             return f"as in the config: {why_whole}{advice}" if why_whole else ""
+        # A division beyond the job's accumulation includes a placeholder's.
         what = "accumulation" if job.accumulation >= assignment.division else "batch"
         text = f"the {what} is divided by {assignment.division}"
-        if job.data.num_rows:  # a stream's steps may be counted in tokens
+        if job.data.num_rows:  # a dataset of known size. A stream's `step_size` may count tokens
             whole = assignment.step_size * assignment.division
             text += f", so a step has {assignment.step_size:,} of the config's {whole:,} samples"
         return f"{text} ({TURN_OFF}){advice}"
 
     def _steps(self, plan: Plan) -> str:
-        run = self.run
-        if plan.assignment.ends_itself and plan.assignment.batch in PLACEHOLDER_STEPS:
-            return f"{PLACEHOLDER_STEPS[plan.assignment.batch]}. {PLACEHOLDER_COST}"
-        if plan.assignment.ends_itself:
+        run, assignment = self.run, plan.assignment
+        if assignment.ends_itself:  # the run waits for the loop's own end
+            if assignment.batch in PLACEHOLDER_STEPS:
+                return f"{PLACEHOLDER_STEPS[assignment.batch]}. {PLACEHOLDER_COST}"
             text = "the script's whole loop at each site, less its first update, at which it joins"
-            return text if plan.assignment.steps else f"{text}. {NOT_COUNTED}"
-        if not (run.in_steps and run.step_share):
+            return text if assignment.steps else f"{text}. {NOT_COUNTED}"
+        fraction_per_step = run.step_share  # of the run, for one of this site's steps
+        if not (run.in_steps and fraction_per_step):
             return "until the run's tokens are trained"
-        steps = f"the run's {run.budget:,}"
-        if run.skipped:
-            steps = f"the last {run.budget - run.skipped:,} of {steps}"
+        total_steps = run.budget
+        resumed_steps = run.skipped  # done by an earlier run or a checkpoint
+        steps = f"the run's {total_steps:,}"
+        if resumed_steps:
+            steps = f"the last {total_steps - resumed_steps:,} of {steps}"
         if self.num_sites == 1:
-            return steps if run.skipped else f"all of {steps}"
-        # `step_share` is the fraction of the run that one of this site's steps does.
-        fraction_left = 1 - run.skipped / run.budget
-        own_steps = round(fraction_left / run.step_share / self.num_sites)
+            return steps if resumed_steps else f"all of {steps}"
+        fraction_left = 1 - resumed_steps / total_steps
+        own_steps = round(fraction_left / fraction_per_step / self.num_sites)
         each = f"if the {self.num_sites} sites do equal shares"
         return f"about {own_steps:,} at each site for {steps}, {each}"
 
     def _learning_rate(self, plan: Plan) -> str:
+        # The site multiplies its learning rate by a factor, and raises Adam's betas to powers.
         scaling = self.run.scaling
         factor, beta1_power = scaling.rate_factor, scaling.momentum_power
         if factor == 1 and scaling.beta2_power < 1 and plan.job.optimizer == "adam":
@@ -153,7 +175,8 @@ class SiteChanges:
             return "as in the config"
         text = f"{factor:g} times the config's"
         configured = plan.job.learning_rate  # the peak of the schedule; 0 if unknown
-        peak = scaled_learning_rate(configured, factor, plan.remarks.rate_ceiling or math.inf)
+        ceiling = plan.remarks.rate_ceiling or math.inf  # the factor lifts no rate above this
+        peak = scaled_learning_rate(configured, factor, ceiling)
         if peak == configured < configured * factor:  # the ceiling allows no higher peak
             text += " while the schedule is low. "
             text += f"Its peak of {configured:.3g} is too high to raise"
@@ -169,20 +192,20 @@ class SiteChanges:
         if not self.received.first_step_samples:
             return "what it receives is unknown, so Atoll can't check the sites' batches"
         samples = self.received.first_step_samples
-        later = ", before slices began" if self.run.part != WHOLE else ""
+        later = ", before slices began" if self._has_slices else ""
         return f"it received {samples:,} sample{'s' * (samples > 1)} in the first step{later}"
 
     def _data(self, plan: Plan) -> str:
         reading = plan.assignment.reading
-        if self.run.adds_up:
+        if self.run.adds_up:  # the run's length is the sum of several datasets' epochs
             order = 'sites have their own, so their epochs add up ([run] data = "same" counts one)'
-        elif self.run.part != WHOLE:
+        elif self._has_slices:
             order = "all sites shuffle alike, and take different samples"
-        elif reading == "leased" and self.run.lease_items:
+        elif reading == "leased" and self.run.lease_items:  # the syncer does hand out batches
             order = "the sites share out the loader's batches"
         elif reading == "interleaved":
             order = "the sites take turns with the stream's samples, from where the run is"
-        elif plan.job.data.order in ("unknown", "begun_stream"):
+        elif plan.job.data.order in ("unknown", "begun_stream"):  # Atoll can't reorder these
             order = "the script chooses its samples by itself"
         else:
             order = "each site reads all of its samples, in an order of its own"

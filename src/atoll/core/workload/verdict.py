@@ -17,6 +17,9 @@ nearly all of the length (`tolerance.ENOUGH`).
 The user can continue a suspended run by starting the sites again. If that can't help, because all
 loops have ended and have no work left, the run is incomplete instead. docs/contract.md lists what
 users are promised.
+
+A site runs either a *trainer*, which the run stops, or a *plain loop*, which runs to its own end.
+Work is counted by *seat*: a site's numbered place in the run, which a replacement site inherits.
 """
 
 from __future__ import annotations
@@ -38,22 +41,26 @@ ALL_FINISHED = "the training loops have ended by themselves"
 
 
 def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Stop | None:
-    """Why the run has to begin to end now; None if it goes on. This updates `idle_since_s`."""
+    """Why the run has to begin to end now; None if it goes on.
+
+    This also updates `state.idle_since_s`, the time since when sites have been kept waiting while
+    none adds to the model. It is `NEVER` if that isn't so.
+    """
     if state.is_trained:
         return Stop("trained", ALL_TRAINED)
     has_loop_ended = any(seat.end for seat in state.seats.taken.values())
-    # Merging is paused while non-IID data is absent. A *resting* site has trained all that its data
-    # needs. In both cases, and after a loop has ended, some sites are waiting for others.
-    is_paused = state.is_merging_paused and bool(shares.absent_sites(state, settings, run))
+    # Merging pauses while some non-IID data is far behind or absent. Only absent data matters here.
+    lacks_data = state.is_merging_paused and bool(shares.absent_sites(state, settings, run))
+    # A *resting* site has trained all that its data needs.
     is_any_resting = any(state.view.roster.present(name) for name in state.resting)
-    is_any_waiting = has_loop_ended or is_paused or is_any_resting
+    is_any_waiting = has_loop_ended or lacks_data or is_any_resting
     # The sites that could add to the model, though perhaps only once their links are back.
-    contributors = [
-        member for member in state.view.trusted() if not (is_paused or member.name in state.resting)
-    ]
+    not_resting = [member for member in state.view.trusted() if member.name not in state.resting]
+    contributors = [] if lacks_data else not_resting
 
-    # 1. The run goes on if a site is training, or if it only has to wait: for sites that are all
-    # gone without having finished or failed, or for a late site's data.
+    # 1. The run goes on if a site is training (`AWAY` is disconnected or silent). It also goes on
+    # if no site is kept waiting or has failed for good, because then they may all come back. And it
+    # goes on while the rest of its length is kept for a late site's data.
     is_any_training = any(member.state != AWAY for member in contributors)
     may_all_return = not (is_any_waiting or state.given_up)
     if is_any_training or may_all_return or late_data.is_second_half_reserved(state, settings, run):
@@ -63,7 +70,8 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     # 2. Nobody is training. The run ends if it is nearly all trained, or if nobody can come.
     if not contributors and is_enough(state, settings, run, is_final=False):
         return Stop("trained", ALL_FINISHED if has_loop_ended else ALL_TRAINED)
-    awaited = _awaited(state, settings, run, is_paused) or [member.name for member in contributors]
+    disconnected = [member.name for member in contributors]  # after step 1, they are all `AWAY`
+    awaited = _sites_that_may_come(state, settings, run, is_paused=lacks_data) or disconnected
     if not awaited:
         if names := sorted(state.given_up):
             return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
@@ -82,18 +90,24 @@ def awaited_now(state: WorkloadState, settings: ProtocolSettings, run: RunSettin
     """The sites that the others are waiting for, while none adds to the model."""
     if state.idle_since_s == NEVER:
         return []
-    return _awaited(state, settings, run, is_paused=state.is_merging_paused)
+    return _sites_that_may_come(state, settings, run, is_paused=state.is_merging_paused)
 
 
-def _awaited(
+def _sites_that_may_come(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, is_paused: bool
 ) -> list[str]:
-    """The sites that aren't here, but may still come and train."""
-    joined = [seat.site for seat in state.seats.taken.values() if seat.site]  # and not removed
-    missing = [name for name in state.missing if name not in state.view.guests]
+    """The sites that aren't here, but may still come and train. With `is_paused`, only those that
+    might end the pause in merging.
+    """
+    # Every site that the run knows of or expects. These lists overlap.
+    known = [
+        *(seat.site for seat in state.seats.taken.values() if seat.site),  # joined, and not removed
+        *(name for name in state.missing if name not in state.view.guests),  # trusted, and lost
+        *state.listed,  # started by `atoll up`
+        *arrivals.never_joined(state, settings.M),  # M is the number of sites that the run expects
+    ]
     names = []
-    started, never_joined = state.listed, arrivals.never_joined(state, settings.M)
-    for name in dict.fromkeys([*joined, *missing, *started, *never_joined]):
+    for name in dict.fromkeys(known):
         member, site = state.view.roster.present(name), state.sites.get(name)
         is_here = member is not None and member.state != AWAY
         is_done = name in state.given_up or (site is not None and site.has_loop_ended)
@@ -132,7 +146,8 @@ def judge(
             return Ending("suspended", why)
         case "nobody_left" if state.given_up:
             return Ending("suspended", f"{stop.why}. Fix the error that its log shows")
-        case "nobody_left" if not loops.kind_of(state, run):  # trainers, and no plain loops
+        case "nobody_left" if not loops.kind_of(state, run):
+            # The sites run trainers, or the user has set the length.
             return Ending("incomplete", f"{stop.why}, before the run's length was trained")
         case "nobody_left" if not loops.seats_owing_work(state, settings, run):
             return Ending("incomplete", f"{stop.why}, but some of their work isn't in the model")
@@ -149,29 +164,30 @@ def judge(
 def is_enough(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, *, is_final: bool
 ) -> bool:
-    """Whether the run has `ENOUGH` (95%) of all that is due, or its trainers stopped early.
+    """Whether the run has `ENOUGH` (95%) of the work that is due, or its trainers stopped early.
 
+    The run's whole length is due. A dataset may also have an amount of its own, such as its epochs.
     If `is_final`, only merged work counts. Otherwise work that is expected to be merged counts too.
     """
     counted, taken = ledger.count(state, settings, run), state.seats.taken
-    if counted.unseen:
+    if counted.unseen:  # expected sites that have data of their own, but have never joined
         return False
-    stopped = {number for number, seat in taken.items() if _has_stopped_early(state, run, seat)}
+    early_seats = {number for number, seat in taken.items() if _has_stopped_early(state, run, seat)}
     # With non-IID data, the other sites can't train on without the data of a site that stopped.
-    if stopped and shares.is_non_iid(state, run):
+    if early_seats and shares.is_non_iid(state, run):
         return True
 
     def has_enough(amounts: Amounts) -> bool:
         work = amounts.merged if is_final else amounts.trained
         # Forgive one step per seat: its last step may be lost, or may not fit into the length.
-        numbers = amounts.seats or tuple(taken)
+        numbers = amounts.seats or tuple(taken)  # the whole run's amounts list no seats
         forgiven = math.fsum(_step_size_of(state, run, taken[number]) for number in numbers)
         return min(work, amounts.due) > 0 and work + forgiven >= ENOUGH * amounts.due
 
     # One machine would have stopped early too. So a trainer that did excuses its own dataset and
     # the total, but not the other datasets.
-    required = [dataset for dataset in counted.datasets if stopped.isdisjoint(dataset.seats)]
-    if not stopped:
+    required = [dataset for dataset in counted.datasets if early_seats.isdisjoint(dataset.seats)]
+    if not early_seats:
         required.append(counted.whole)
     return all(map(has_enough, required))
 

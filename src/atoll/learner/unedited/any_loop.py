@@ -22,7 +22,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from atoll.common.protocol import site
+from atoll.common.protocol import site as site_process
 from atoll.core.scaling import LEARNING_RATE_METRIC
 from atoll.core.workload.changes import TURN_OFF
 from atoll.learner.adapter import own_files
@@ -35,7 +35,7 @@ from atoll.learner.optimizer_facts import rate_of
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.unedited.guess.loop import guess_loop
-from atoll.learner.unedited.guess.model import all_of, models_of, trained_by
+from atoll.learner.unedited.guess.model import live_instances, models_of, trained_by
 from atoll.learner.unedited.last_lines import LastLines
 
 MAX_SKIPPED_STEPS = 20
@@ -72,7 +72,9 @@ class _GuessedSite(Site):
         return self._runtime
 
     def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
-        """Replaces `watch` and `share` for a loop that is already reading its loader."""
+        """Observe the models' inputs, and give this site its share of a loader that the loop is
+        already reading. An adapter would call `watch` and `share` before its loop begins.
+        """
         for model in models:
             self.watch(model)
         self._dealer.follow(models, loader)
@@ -124,7 +126,7 @@ class AnyLoop:
         if not parameter_ids:
             return  # it optimizes something else, such as an adversarial input
         if self._learner is not None:
-            site.refuse(
+            site_process.refuse(
                 f"the command began to train with a second {type(optimizer).__name__}, which "
                 f"isn't part of the run. A run trains one model once. {USE_ATTACH}"
             )
@@ -135,7 +137,8 @@ class AnyLoop:
                 parameter.grad = None  # so that this step changes nothing
         # Is there another optimizer in this process that trains something, but hasn't stepped yet?
         is_waiting = any(
-            other not in self._parameter_ids and trained_by(other) for other in all_of(Optimizer)
+            other not in self._parameter_ids and trained_by(other)
+            for other in live_instances(Optimizer)
         )
         if not is_waiting or self._num_skipped >= MAX_SKIPPED_STEPS:
             self._join_or_exit(_without_wrappers(self._parameter_ids))
@@ -166,14 +169,15 @@ class AnyLoop:
 
         `known_model` is a DeepSpeed engine's module, which needn't be guessed.
         """
-        # The user's `[job]` settings. The invite and the name come from the environment.
+        # Ask the syncer for the user's `[job]` settings, which override the guesses. An empty
+        # invite and name are taken from the environment.
         corrections = terms_of(invite="", name="", options=SiteOptions()).job
         try:
             is_known = known_model is not None and not corrections.model
             models: Any = [known_model] if is_known else models_of(optimizers, corrections.model)
             guessed = guess_loop(models, corrections)
         except LookupError as error:
-            site.refuse(f"{error}. {USE_ATTACH}")
+            site_process.refuse(f"{error}. {USE_ATTACH}")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         own_files.check_command_line()
         guessed_site = _GuessedSite(guessed.as_settings)
@@ -187,9 +191,10 @@ class AnyLoop:
                 log.warning(OWN_LENGTH)
         last_lines = self._last_lines = LastLines(learner, model, guessed.script)
         # The script can wait for the final model only if the run ends when its sites' loops do.
-        ends_run = run_waits_for_loop or site.is_under_up()
+        # A run of `atoll up` also ends once all its commands have finished.
+        run_ends_with_loops = run_waits_for_loop or site_process.is_under_up()
         is_guest = assignment.batch == "guest"  # the run doesn't trust this site
-        last_lines.watch(models, may_wait=ends_run and not is_guest)
+        last_lines.watch(models, may_wait=run_ends_with_loops and not is_guest)
         guessed_site.follow(models, guessed.loader)
 
         def report_step() -> None:

@@ -35,7 +35,7 @@ def models_of(optimizers: Sequence[Optimizer], class_name: str) -> list[nn.Modul
     class. Raises LookupError if there is no such model.
     """
     # A module whose `__init__` hasn't run has no `_modules`.
-    modules = [module for module in all_of(nn.Module) if "_modules" in vars(module)]
+    modules = [module for module in live_instances(nn.Module) if "_modules" in vars(module)]
     trained = set[int]().union(*map(trained_by, optimizers))
     if class_name:
         owners = [module for module in modules if trained <= _ids_in(module)]
@@ -115,6 +115,6 @@ def _ids_in(module: nn.Module) -> set[int]:
     return {id(parameter) for parameter in module.parameters()}
 
 
-def all_of(kind: type[T]) -> list[T]:
+def live_instances(kind: type[T]) -> list[T]:
     """All objects of a class in this process."""
     return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
