@@ -8,7 +8,13 @@ They share these arguments:
     local    the script's model and optimizers
     run      what the syncer has said: the run's name, its settings (`terms`) and the model's layout
     name     the site's name
-    plan     the site's job with its share of it; None if the script has stated no job
+    plan     the script's job (data, batch, length) and this site's part in it; None if not stated
+
+The main part is `processes`, from `coordinate_processes`. The later functions reach into it:
+
+    processes                       `OneProcess` or, for a site with several, `Together`
+    processes.operations            this process's queue of fragments to copy out or to install
+    processes.operations.model      the `ModelAccess` that reads and writes the model's tensors
 """
 
 from __future__ import annotations
@@ -63,7 +69,7 @@ def coordinate_processes(
     """
     channel = Channel()  # how the background threads reach the training thread
     operations = _make_operations(ranks, local, run, name, options, channel)
-    on_disk = saved_versions(ranks, operations)  # empty unless the site has restarted
+    on_disk = saved_versions(ranks, operations)  # by fragment; empty unless the site has restarted
     start = kind_of_start(ranks, local, run, operations.model.tensors)  # new or pretrained weights
 
     driver = None
@@ -105,13 +111,13 @@ def _make_operations(
         folder = options.checkpoint / f"{name}.{ranks.rank}.model"
     weights = ranks.agreed(local.weights)
     operations = operations_for(ranks, run.layout, weights, channel, run.run_id, folder)
-    # With this, the model can be recovered from the folders alone.
+    # This is written beside the saved part, so that the folders alone can restore the model.
     operations.saved.description = ShardDescription(
         run=run.name,
         run_id=run.run_id,
         rank=ranks.rank,
         num_processes=ranks.size,
-        boxes=dict(operations.model.division.boxes[ranks.rank]),
+        boxes=dict(operations.model.division.boxes[ranks.rank]),  # its slice of each tensor
         layout=run.layout.to_dict(),
         files=run.files,
     )
@@ -123,11 +129,14 @@ def make_spot_checks(
 ) -> SpotChecks:
     """Set up the checks that the loop trains the same tensors that Atoll merges."""
     access = processes.operations.model
-    # With `params`, or with ZeRO, the merged tensors aren't the model's own parameters.
-    model = local.model if local.params is None and not local.engine else None
+    uses_zero = bool(local.engine)  # DeepSpeed's ZeRO, which trains a copy of the weights
+    # If the script has chosen the tensors to merge (`params`), or with ZeRO, the merged tensors
+    # aren't the model's own parameters.
+    model = local.model if local.params is None and not uses_zero else None
     # ZeRO's optimizer holds flat copies of many tensors, which can't be matched to the merged ones.
-    optimizers = () if local.engine else local.optimizers
+    optimizers = () if uses_zero else local.optimizers
     spot_checks = ranks.agreed(lambda: SpotChecks(name, access, model, optimizers, local.frozen()))
+    # Wrap every install, so that the checks can tell Atoll's changes from the script's.
     access.installing = spot_checks.installing
     return spot_checks
 
@@ -170,19 +179,24 @@ def hook_optimizers(
     hooks = []
     with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
         if optimizers and isinstance(processes, Together):
+            # Counting steps shows whether the processes are out of step with each other.
             hooks.append(processes.count_steps_of(optimizers[-1]))
         for optimizer in optimizers:
             hooks.append(optimizer.register_step_pre_hook(access.before_writing))
             hooks.append(optimizer.register_step_post_hook(spot_checks.optimizer_stepped))
         for steps in scaled:
             hooks += steps.hook()
-        # Every step now waits for copies of the parameters, so those may overlap with training.
+        # `before_writing` makes each step wait until fragments are copied out of the parameters.
+        # With that hook in place, it is safe for those copies to overlap with training.
         access.overlaps = bool(optimizers)
     return hooks
 
 
 def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> DataGroup:
-    """Which part of the data this process trains on. Only one process per part counts tokens."""
+    """Which part of the data this process trains on. Only one process per part counts tokens.
+
+    `same_data` has the processes that get the same batches as this one, as in tensor parallelism.
+    """
     peers = [ranks.rank] if same_data is None else dist.get_process_group_ranks(same_data)
     leader = min(peers)  # a group is identified by its lowest rank
     leaders = sorted(set(ranks.exchange(leader)))

@@ -2,7 +2,8 @@
 
 Guests are untrusted learners: they may lie on purpose, and in any number. So a guest's *work* (its
 pseudo-gradient) is compared with the trusted work in its merge, and with nothing else. *Strength*
-means the norm, and *agreement* the cosine.
+means the norm, and *agreement* the cosine. The merge adds up each pseudo-gradient times its
+*coefficient*, which is what this file chooses for the guests.
 
 * A guest's work is scaled down to the strength of the trusted work, and further until no value
   changes more than twice as much as the largest trusted change. Otherwise it could put all its
@@ -13,8 +14,8 @@ means the norm, and *agreement* the cosine.
   data, whose work looks just like noise.
 * The trusted work is only scaled down by as much as the guests add, so weak work doesn't dilute it.
 
-Rounding to 2 bits makes honest work agree less: a cosine of 0.3 becomes 0.26. The
-agreement that these rules expect falls with it (`FIDELITY`).
+Rounding to 2 bits makes honest work agree less: a cosine of 0.3 becomes 0.26. To undo that, cosines
+are divided by each side's `FIDELITY`, the cosine between values and their rounded form.
 
 A liar can still agree just enough, and add something of its own. Only the share limits that, and
 the core has already capped the guests' weights.
@@ -35,7 +36,7 @@ from atoll.tensors.trust_records import (
     WorkHistory,
 )
 
-MIN_AGREEMENT = 1 / 3
+MIN_RELATIVE_AGREEMENT = 1 / 3
 """A guest needs this much of the agreement that trusted learners have with each other."""
 DEFAULT_AGREEMENT = 0.3
 """The agreement to expect of a guest if there is only one trusted learner. It is typical for two
@@ -59,29 +60,35 @@ class GuestVerdict(NamedTuple):
 def judge_guests(
     claims: Sequence[Claim],
     rows: dict[str, int],
-    trusted_shares: dict[int, float],
+    trusted_coefficients: dict[int, float],
     sums: Sums,
     history: WorkHistory,
 ) -> GuestVerdict:
     """Choose the guests' coefficients, and note their agreements in `history`.
 
-    `claims` includes the trusted learners'. `rows` maps each claim's name to its index in `sums`,
-    and `trusted_shares` maps the index of each trusted, nonzero pseudo-gradient to its coefficient.
+    Args:
+        claims: one for each pseudo-gradient, trusted or not. It has the pseudo-gradient's `name`,
+            the `learner` that sent it, its `weight` in the average, and a `scale` for its values.
+        rows: each claim's index in `sums`, by its name.
+        trusted_coefficients: the coefficient of each trusted, nonzero pseudo-gradient, by row.
+        sums: the pseudo-gradients' squared norms (`squares`), pairwise inner products (`products`)
+            and largest absolute values (`peaks`).
+        history: remembers each guest's agreement in recent merges.
     """
     fidelities = [FIDELITY[claim.coding] for claim in claims]
-    reference = _TrustedReference(trusted_shares, sums, fidelities)
+    reference = _TrustedReference(trusted_coefficients, sums, fidelities)
     all_weight = fsum(claim.weight for claim in claims)
     coefficients: dict[int, float] = {}
     added_strength = 0.0
     outliers: tuple[str, ...] = ()
     for guest in (claim for claim in claims if claim.is_guest):
         row = rows[guest.name]
-        agreement = reference.agreement(row)
-        recent = history.record_agreement(guest.learner, agreement)
-        if recent < MIN_AGREEMENT:
+        agreement = reference.relative_agreement(row)
+        recent_mean = history.record_agreement(guest.learner, agreement)
+        if recent_mean < MIN_RELATIVE_AGREEMENT:
             outliers += (guest.name,)
         elif agreement > 0:  # otherwise it is left out, but one bad merge isn't held against it
-            share = guest.weight / all_weight * min(1.0, agreement, recent)
+            share = guest.weight / all_weight * min(1.0, agreement, recent_mean)
             # Both are relative to what a guest is allowed: above 1, its work is scaled down.
             strength_ratio = sqrt(sums.squares[row]) / reference.strength
             peak_ratio = sums.peaks[row] / (MAX_PEAK_RATIO * reference.peak)
@@ -91,42 +98,43 @@ def judge_guests(
 
 
 class _TrustedReference:
-    """The trusted work of a merge, with which guests are compared. `shares` maps each trusted
-    pseudo-gradient's index (`row`) in `sums` to its coefficient.
+    """The trusted work of a merge, with which guests are compared. `weights` maps each trusted
+    pseudo-gradient's row to its coefficient, which is its weight in all sums and means here.
     """
 
-    def __init__(self, shares: dict[int, float], sums: Sums, fidelities: Sequence[float]) -> None:
-        self._shares = shares
+    def __init__(self, weights: dict[int, float], sums: Sums, fidelities: Sequence[float]) -> None:
+        self._weights = weights
         self._sums = sums
         pairs = zip(sums.squares, fidelities, strict=True)
         self._norms = [sqrt(squares) * fidelity for squares, fidelity in pairs]
         """The strength of each pseudo-gradient, without its rounding errors."""
-        self.strength = fsum(share * sums.squares[row] ** 0.5 for row, share in shares.items())
+        self.strength = fsum(weight * sums.squares[row] ** 0.5 for row, weight in weights.items())
         """The weighted sum of the trusted pseudo-gradients' norms."""
-        self.peak = fsum(share * sums.peaks[row] for row, share in shares.items())
+        self.peak = fsum(weight * sums.peaks[row] for row, weight in weights.items())
         """The weighted sum of their largest absolute values."""
-        weighted_cosines = [
-            share * self._cosine(row) for row, share in shares.items() if len(shares) > 1
-        ]
-        self._trusted_agreement = (
-            max(CHANCE_AGREEMENT, fsum(weighted_cosines) / fsum(shares.values()))
-            if weighted_cosines
-            else DEFAULT_AGREEMENT
-        )
-        """How well the trusted learners agree with each other."""
+        self._trusted_agreement = self._agreement_among_trusted()
 
-    def agreement(self, row: int) -> float:
+    def _agreement_among_trusted(self) -> float:
+        """How well the trusted learners agree with each other. It counts as at least what chance
+        could give, so that noise can't match it.
+        """
+        if len(self._weights) < 2:
+            return DEFAULT_AGREEMENT
+        weighted_cosines = [weight * self._cosine(row) for row, weight in self._weights.items()]
+        return max(CHANCE_AGREEMENT, fsum(weighted_cosines) / fsum(self._weights.values()))
+
+    def relative_agreement(self, row: int) -> float:
         """The agreement of the work at index `row` with the trusted learners, relative to their
         agreement with each other: 1 means just as good.
         """
-        is_usable = 0 < self._sums.squares[row] < ABSURD_STRENGTH**2
+        is_usable = 0 < self._sums.squares[row] < ABSURD_STRENGTH**2  # more could overflow
         return self._cosine(row) / self._trusted_agreement if is_usable else 0.0
 
     def _cosine(self, row: int) -> float:
         """The weighted mean of the cosines between this work and each other trusted one."""
         norms, products = self._norms, self._sums.products[row]
-        others = {other: share for other, share in self._shares.items() if other != row}
+        others = {other: weight for other, weight in self._weights.items() if other != row}
         projections = fsum(
-            share * products[other] / norms[other] for other, share in others.items()
+            weight * products[other] / norms[other] for other, weight in others.items()
         )
         return projections / fsum(others.values()) / norms[row]

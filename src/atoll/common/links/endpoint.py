@@ -2,7 +2,12 @@
 
 `find_invite` reads an invite, and `endpoint_of` turns it into an `Endpoint`. An invite may list
 several addresses, for the syncer and its standbys. Only one of them is active at a time. All of a
-learner's connections go to the same address: the last address that worked.
+learner's connections go to the same address: the last address that worked. A run may instead be
+reached through a bucket or a shared folder, which is then the invite's `store`.
+
+A learner has one *control* connection for messages, and *bulk* connections for *tiles*, the pieces
+in which weights are sent. A *lane* is the group of tiles that one of the syncer's mergers handles.
+A connection names its lane in the URL and in the TLS handshake, so that it reaches that merger.
 """
 
 from __future__ import annotations
@@ -83,8 +88,8 @@ class Endpoint(Invite):
 
     def path(self, below: str, lane: int | None = None) -> str:
         """The full URL path for `below`, which is relative to this run. Tiles need a `lane`."""
-        first = "" if lane is None else f"/{LANE.format(lane=lane)}"
-        return f"{first}{ROOT}/{quote(self.run, safe='')}/{below}"
+        lane_prefix = "" if lane is None else f"/{LANE.format(lane=lane)}"
+        return f"{lane_prefix}{ROOT}/{quote(self.run, safe='')}/{below}"
 
     def headers(self) -> dict[str, str]:
         """The headers that every request needs."""

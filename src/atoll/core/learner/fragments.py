@@ -112,7 +112,7 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ leaving and rejoining
 
-    def leave(self) -> None:
+    def request_last_cuts(self) -> None:
         """The loop has ended: take a last pseudo-gradient of every fragment with open work."""
         for holding in self.state.holdings:
             last_cut.request(holding, self.state)
@@ -131,10 +131,10 @@ class LearnerFragments:
 
     def start_over(self) -> None:
         """The learner (re)joins: drop all earlier state, and download every fragment again."""
-        self.end(Reason("died"))
+        self.cancel_all(Reason("died"))
         self.state.holdings = [Holding(holding.number) for holding in self.state.holdings]
 
-    def end(self, reason: Reason) -> None:
+    def cancel_all(self, reason: Reason) -> None:
         """Cancel everything that is ordered or being sent."""
         for holding in self.state.holdings:
             if holding.cut is not None or holding.install is not None:  # the loop has an order

@@ -6,7 +6,10 @@
     the parameters are broken      fail_as_non_finite   nothing
 
 All of them end in `stop`. `leave` first sends the syncer a last report, unless the learner isn't
-admitted (`state.incarnation` is 0).
+admitted to the run.
+
+The model is merged and downloaded in *fragments*. `state.holdings` has one entry for each, with its
+versions and a *ledger* of which tokens were sent. Version 0 is the run's initial weights.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ class LearnerLeaving:
     def on_leave_asked(self, event: ev.LeaveAsked) -> None:
         """Begin to send the remaining work. The core calls `leave` once it is sent."""
         state = self.state
-        state.is_done = event.is_done
+        state.is_done = event.is_done  # whether the loop ended by itself, and without an error
         # Leave at once if the learner isn't training, or has no time to send its remaining work.
         has_time = event.limit_s > 0
         if state.phase != TRAINING or not has_time:
@@ -63,8 +66,8 @@ class LearnerLeaving:
         # For half of the time, it may wait to hear whether its earlier uploads were merged.
         state.settle_at_s = state.now_s + event.limit_s / 2
         state.leave_at_s = state.now_s + event.limit_s
-        self._reporter.is_due = True
-        self._fragments.leave()
+        self._reporter.is_due = True  # tell the syncer now, without waiting for the next heartbeat
+        self._fragments.request_last_cuts()  # a cut copies a fragment's unsent work for upload
 
     def on_run_ended(self, why: str) -> None:
         """The syncer has said that the run is over, so the wait for the final model begins."""
@@ -79,10 +82,11 @@ class LearnerLeaving:
         """
         state = self.state
         if state.own_weights.status == READING:
-            return  # the installed weights may turn out not to be the run's
+            # The script's own weights are being hashed, to see if they can serve as version 0.
+            return  # they may turn out not to be the run's
         # `latest` is the newest version of a fragment that the syncer has announced; -1 for none.
         lacks_version_0 = any(holding.latest < 0 for holding in state.holdings)
-        if state.incarnation and lacks_version_0:
+        if state.is_admitted and lacks_version_0:
             text = f"{state.ended_why}. It has no model, because its initial weights weren't saved"
             self.leave(text, NO_FINAL_MODEL, failed=True)
             return
@@ -100,7 +104,7 @@ class LearnerLeaving:
     def _fail_unless_downloading(self, missing: list[Holding]) -> None:
         """The deadline for the final model has passed, and these fragments are still outdated."""
         state = self.state
-        # A stalled download fails by itself, so a download that is still running makes progress.
+        # Wait for downloads that began before the deadline. If one stalls, it fails by itself.
         # `fetching` is the version being downloaded; -1 for none.
         is_arriving = any(
             holding.fetching >= 0 and holding.fetch_began_s < state.end_at_s for holding in missing
@@ -114,7 +118,7 @@ class LearnerLeaving:
             f"the run is over, but this site doesn't have its final model: {len(missing)} of "
             f"{len(state.holdings)} fragments are out of date, and {why}"
         )
-        if state.incarnation:
+        if state.is_admitted:
             self._reporter.send(text, is_done=False)
         self.stop(Reason.of(NO_FINAL_MODEL, problems.ModelNotSaved(text)), failed=True)
 
@@ -137,7 +141,7 @@ class LearnerLeaving:
 
     def leave(self, why: str, code: str = "left", failed: bool = False) -> None:
         """Tell the syncer that the learner is leaving, and stop."""
-        if self.state.incarnation:
+        if self.state.is_admitted:
             self._reporter.send(
                 why or "it was told to leave", is_done=self.state.is_done and not failed
             )
@@ -145,7 +149,7 @@ class LearnerLeaving:
 
     def stop(self, reason: Reason, failed: bool) -> None:
         """Cancel everything and enter the final phase, without telling the syncer."""
-        self._fragments.end(reason)
+        self._fragments.cancel_all(reason)
         self.state.enter(OVER)
         if self.state.tokens and not failed:  # statistics would only clutter an error message
             summary = f"{self._share_sent():.0%} of its training was merged or sent"

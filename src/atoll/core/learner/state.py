@@ -272,6 +272,11 @@ class LearnerState:
     """When a leaving learner stops, even if it has unsent work."""
 
     @property
+    def is_admitted(self) -> bool:
+        """Whether the syncer has given the learner a life."""
+        return self.incarnation != 0
+
+    @property
     def tokens(self) -> int:
         """Tokens trained in this life."""
         return self.loop.tokens - self.tokens_before

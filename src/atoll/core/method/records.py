@@ -10,7 +10,10 @@ leaves, and its *incarnation* is its number.
     phase         the run has entered a new phase    phase, why, budget, outcome, cause
     listed        `atoll up` has started the sites
 
-`guest` is only present for an untrusted learner. `outcome` and `cause` are optional too.
+`guest` is only present for an untrusted learner. `code` says how a life has ended, and `budget` is
+the run's length. The optional `cause` says why the run is ending, and `outcome` whether it has
+trained enough. A *member* is the state's entry for a learner's current life.
+
 `workload/records.py` also sees every record, and `versions.py` applies the entries of merges.
 """
 
@@ -39,26 +42,40 @@ def apply_record(
         case "phase":
             _set_phase(state, fields)
         case "listed":  # `atoll up` has started the sites again
-            state.stopped_why = state.stopped_problem = ""
+            _forget_why_sites_were_stopped(state)
+
+
+def _forget_why_sites_were_stopped(state: MethodState) -> None:
+    """Clear the problem for which all sites were stopped at the run's start, if there was one."""
+    state.stopped_why = state.stopped_problem = ""
+
+
+def _mark_replaced(state: MethodState, name: str, process: str, incarnation: int) -> None:
+    """Keep a process from joining again, because a newer one has taken over its name."""
+    remember(state.replaced, process_key(name, process), incarnation)
 
 
 def _begin_life(state: MethodState, fields: dict[str, str], settings: ProtocolSettings) -> None:
-    """Add a member for a learner that has joined, in place of any older life under its name."""
+    """Add a member for a learner that has joined, in place of any older life under its name.
+
+    A site keeps its name when it is restarted, but its `process` changes. `remember(d, key, value)`
+    is `d[key] = value` with a limit on the size of `d`.
+    """
     name, process = fields["learner"], fields["process"]
     incarnation = int(fields["incarnation"])
-    state.incarnation = max(state.incarnation, incarnation)
-    if state.joining_processes.get(name) == process:
+    state.incarnation = max(state.incarnation, incarnation)  # the newest life of any learner
+    if state.joining_processes.get(name) == process:  # it was waiting for this record
         del state.joining_processes[name]
     old = state.roster.members.get(name)
     if old is not None and old.incarnation > incarnation:  # a newer life has begun already
-        remember(state.replaced, process_key(name, process), incarnation)
+        _mark_replaced(state, name, process, incarnation)
         return
 
-    # A successful join ends these complaints.
+    # The site may have been refused before, for having seen a newer copy of the run than ours.
     state.from_newer_copy.pop(name, None)
-    state.stopped_why = state.stopped_problem = ""
+    _forget_why_sites_were_stopped(state)
 
-    member = new_member(name, process, incarnation, settings.P)
+    member = new_member(name, process, incarnation, num_fragments=settings.P)
     member.life_began_s = state.now_s
     if old is not None:
         state.forget(old)
@@ -67,11 +84,11 @@ def _begin_life(state: MethodState, fields: dict[str, str], settings: ProtocolSe
     if previous_process is None:  # the run has never seen this site
         member.first_joined_s = state.new_site_s = state.now_s
     elif previous_process != process:  # the site was restarted: its old process can't rejoin
-        remember(state.replaced, process_key(name, previous_process), incarnation)
+        _mark_replaced(state, name, previous_process, incarnation)
     remember(state.processes, name, process)
 
-    # Only trusted sites have stall timers. They keep running if the same process rejoins, and
-    # are removed if a guest takes over a trusted site's old name.
+    # Only trusted sites have `Clocks`, the timers that detect a stall. They keep running if the
+    # same process rejoins, and are removed if a guest takes over a trusted site's old name.
     old_clocks = state.clocks.pop(name, Clocks())
     if "guest" not in fields:
         remember(state.clocks, name, old_clocks if previous_process == process else Clocks())
@@ -95,24 +112,31 @@ def _end_life(state: MethodState, fields: dict[str, str]) -> None:
 
 def _set_phase(state: MethodState, fields: dict[str, str]) -> None:
     """Enter a new phase. If the run goes back to training, undo the state of its ending."""
-    is_reopened = state.phase != INITIAL and fields["phase"] in (INITIAL, TRAINING)
-    ends_initialisation = state.phase == INITIAL and fields["phase"] != SUSPENDED
-    if ends_initialisation:
+    old_phase, new_phase = state.phase, fields["phase"]
+    # In the phase INITIAL, the run collects its initial weights. A suspension only interrupts that.
+    if old_phase == INITIAL and new_phase != SUSPENDED:
         state.new_site_s = state.now_s  # the wait for more sites counts from here
-        # Nothing is merged before this record, so the digests are those of version 0.
+        # Nothing is merged before this record, so the digests are those of the initial weights.
+        # If the run ends instead of training, those weights may be incomplete.
         digest = digest_of_weights(fragment.digest for fragment in state.fragments)
-        state.initial_digest = digest if fields["phase"] == TRAINING else ""
-    state.phase, state.why = fields["phase"], fields["why"]
+        state.initial_digest = digest if new_phase == TRAINING else ""
+    state.phase, state.why = new_phase, fields["why"]
     state.length_at_phase_start = int(fields["budget"])
     state.outcome = cast(Outcome | None, fields.get("outcome"))
     if "cause" in fields:
         state.stop = Stop(cast(Cause, fields["cause"]), state.why)
-    if state.phase == FINISHING:
-        state.finishing_s = state.now_s
-    if state.proposed_phase == state.phase:
+    if new_phase == FINISHING:
+        state.finishing_s = state.now_s  # the sites are told to stop now
+    if state.proposed_phase == new_phase:  # it was only proposed until its record was on disk
         state.proposed_phase = ""
-    if is_reopened:
-        state.stop = None
-        state.is_resumed = False
-        for fragment in state.fragments:
-            fragment.in_last_round = fragment.final = False
+    # From any later phase (finishing, suspended or ended), these two mean that the run goes on.
+    if old_phase != INITIAL and new_phase in (INITIAL, TRAINING):
+        _undo_ending(state)
+
+
+def _undo_ending(state: MethodState) -> None:
+    """Clear the decision to stop, and what followed from it."""
+    state.stop = None
+    state.is_resumed = False  # the user's request to resume is fulfilled
+    for fragment in state.fragments:
+        fragment.in_last_round = fragment.final = False

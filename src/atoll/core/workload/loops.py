@@ -22,10 +22,16 @@ just after the crash, with 8 samples in a step:
     seat_work_left    320    the rest
     owes_work         True   whether the rest is worth a loop. `seats_owing_work` lists such seats
 
-Amounts of work are in the unit of the run's length, usually samples (`length.py`).
+Amounts of work are in the unit of the run's length, usually samples (`length.py`). A *round*
+is `settings.H` steps, and M is `settings.M`.
 
-`loop_lengths.py` estimates how long a loop is, `loop_ledger.py` adds up what the seats owe, and
-`loop_seats.py` assigns loops to seats.
+A loop's config may be wrong about its length, so `loop_lengths.py` offers three sources for it:
+
+    1. the config, while no loop has contradicted it     `is_length_as_planned`, `planned_work`
+    2. the loops that have ended, if not by an error     `final_loop_ends`, `work_judging_by_ends`
+    3. until one has, the whole loops that are running   `work_one_round_ahead`
+
+`loop_ledger.py` adds up what the seats owe, and `loop_seats.py` assigns loops to seats.
 """
 
 from __future__ import annotations
@@ -56,22 +62,28 @@ Kind = Literal["sliced", "marked", "own", "duplicate"]
 
 
 def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
-    """How the loops divide the work. None if the run has trainers, or a length set by the user."""
+    """How the loops divide the work. None if the loops don't decide when the run ends: if the
+    sites run trainers instead of plain loops, or the user has set a length.
+    """
     if not state.length.loops_end_the_run(run):
         return None
     plans = [seat.plan for seat in state.seats.taken.values()]
     rules = {plan.assignment.batch for plan in plans}  # what Atoll does to each site's batch
     is_same = have_same_data(plans, run)
     is_iid = is_same or run.distribution == "iid"  # any site can do any part of the work
-    if is_iid and rules <= {"sliced"}:
+    are_all_sliced = rules <= {"sliced"}
+    has_placeholders = not rules.isdisjoint(PLACEHOLDER_RULES)  # in any site's command
+    if is_iid and are_all_sliced:
         return "sliced"
-    if is_iid and not rules.isdisjoint(PLACEHOLDER_RULES):
+    if is_iid and has_placeholders:
         return "marked"
     return "duplicate" if is_same else "own"
 
 
 def have_same_data(plans: Iterable[Plan], run: RunSettings) -> bool:
-    """Whether these loops have one dataset to divide. The setting `data` overrides the IDs."""
+    """Whether these loops have one dataset to divide. The user's setting `data` (`data_rule`) may
+    say so or deny it. By default, the datasets' IDs decide.
+    """
     datasets = {plan.dataset.id for plan in plans}
     return run.data_rule == "same" or (run.data_rule == "auto" and len(datasets) == 1)
 
@@ -79,14 +91,18 @@ def have_same_data(plans: Iterable[Plan], run: RunSettings) -> bool:
 def seat_work_total(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
 ) -> float:
-    """All the work that seat `number` has to do, as if on whole batches; 0 while unknown."""
+    """All the work that seat `number` has to do; 0 while unknown.
+
+    For a sliced loop, this counts the entire batches, and not just the seat's slices of them.
+    """
     seat, kind = state.seats.numbered(number), kind_of(state, run)
     if _is_surplus_seat(kind, number, settings):
         return 0.0
     if is_length_as_planned(state):
         if kind == "own":
             return planned_work(state, seat)
-        return state.length.work_in_configs / (settings.M if kind == "marked" else 1)
+        run_length = state.length.work_in_configs
+        return run_length / (settings.M if kind == "marked" else 1)
     if kind == "own":
         return work_judging_by_ends(state, seat)
     # All seats run the same loop. One machine would have stopped at the first of their ends.
@@ -101,8 +117,9 @@ def _is_surplus_seat(kind: Kind | None, number: int, settings: ProtocolSettings)
 def seat_work_done(state: WorkloadState, number: int) -> float:
     """The work of seat `number` that is in the model, or is expected to be merged."""
     seat = state.seats.numbered(number)
-    member = state.view.roster.members.get(seat.site)
-    return seat.merged_work + (state.life_of(member).unmerged_work if member else 0.0)
+    member = state.view.roster.members.get(seat.site)  # None if no learner is in the seat
+    unmerged_work = state.life_of(member).unmerged_work if member else 0.0
+    return seat.merged_work + unmerged_work
 
 
 def seat_work_left(
@@ -118,33 +135,38 @@ def seat_work_left(
         return _left_of_slices(state, settings, number)
     if _is_surplus_seat(kind, number, settings):
         return 0.0
-    due = seat_work_total(state, settings, run, number)
-    # If every loop was restarted, the run outlasts its config, and only a loop's end shows by what.
-    is_end_unknown = not due or (state.loops.have_begun_again and not final_loop_ends(state))
+    total_work = seat_work_total(state, settings, run, number)
+    # If every loop was restarted from its first step, the run is longer than its config says. How
+    # much longer only shows when a loop ends.
+    awaits_first_end = state.loops.have_begun_again and not final_loop_ends(state)
+    is_end_unknown = total_work == 0 or awaits_first_end
     if kind == "duplicate":
-        return _left_of_duplicates(state, math.inf if is_end_unknown else due)
+        return _left_of_duplicates(state, math.inf if is_end_unknown else total_work)
     if is_end_unknown:
-        due = work_one_round_ahead(state, settings, number)
-    return max(0.0, due - seat_work_done(state, number))
+        total_work = work_one_round_ahead(state, settings, number)
+    return max(0.0, total_work - seat_work_done(state, number))
 
 
 def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
-    """The samples in a seat's slices, from where it is until the loops' end."""
-    end = sliced_end_position(state)
+    """The samples in a seat's slices, from where it is until the loops' end.
+
+    Sliced loops all go through the samples in one order. A *position* is an index into that order.
+    """
+    end = sliced_end_position(state)  # infinite while unknown: then allow one more round
     if end == math.inf and (running := whole_loops(state)):
         round_samples = settings.H * state.length.largest_step_work
         end = furthest_position(state, running) + round_samples
     return slices.work_left(state, number, end)
 
 
-def _left_of_duplicates(state: WorkloadState, due: float) -> float:
+def _left_of_duplicates(state: WorkloadState, total_work: float) -> float:
     """What the furthest seat has left, if all do the same work. Once a loop has ended, a few lost
     steps are forgiven.
     """
     furthest = max(seat_work_done(state, number) for number in state.seats.taken)
-    if final_loop_ends(state) and furthest >= ENOUGH * due:
+    if final_loop_ends(state) and furthest >= ENOUGH * total_work:  # ENOUGH is 95%
         return 0.0
-    return max(0.0, due - furthest)
+    return max(0.0, total_work - furthest)
 
 
 def seats_owing_work(
@@ -153,7 +175,8 @@ def seats_owing_work(
     """The seats that still owe work."""
     # With these kinds, seats 0 to M - 1 may owe work although no site has ever had them.
     has_fixed_seats = kind_of(state, run) in ("sliced", "marked")
-    numbers = sorted({*state.seats.taken, *range(settings.M if has_fixed_seats else 0)})
+    fixed_seats = range(settings.M if has_fixed_seats else 0)
+    numbers = sorted({*state.seats.taken, *fixed_seats})
     return [number for number in numbers if owes_work(state, settings, run, number)]
 
 
