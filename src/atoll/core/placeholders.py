@@ -25,12 +25,16 @@ from atoll.core.settings import SettingsError
 
 _BRACES = re.compile(r"(?<!\$)\{([A-Za-z_]+)([:= ][^{}]*)?\}")
 """Anything like `{name}` or `{name:rest}`, except for the shell's `${name}`."""
+_NUMBER = re.compile(":[1-9][0-9]{0,14}")
+"""What follows the name in a placeholder."""
 KINDS = ("batch", "length")
 MISTAKEN_KINDS = ("steps", "epochs", "accumulation", "batch_size")
 """Somebody who writes `{steps:100}` or the like probably meant a placeholder."""
 HOW_TO_WRITE = "write {batch:N} or {length:N}, with the whole number that one machine would use"
 
-INTERVAL = re.compile(r"(.*[-_])?(warmup|decay|cooldown|log|eval|save|checkpoint|every|interval).*")
+_INTERVAL_OPTION = re.compile(
+    r"(.*[-_])?(warmup|decay|cooldown|log|eval|save|checkpoint|every|interval).*"
+)
 """The names of options that count steps, but don't set the loop's length."""
 
 
@@ -71,13 +75,9 @@ def placeholders_in(command: str) -> list[tuple[str, int]]:
     found = []
     for match in _BRACES.finditer(command):
         name, rest = match[1], match[2] or ""
-        has_number = re.fullmatch(":[1-9][0-9]{0,14}", rest)
-        is_near_kind = bool(difflib.get_close_matches(name.lower(), KINDS, n=1, cutoff=0.75))
-        resembles_placeholder = is_near_kind or name.lower() in MISTAKEN_KINDS
-        is_format = re.fullmatch(r":0[0-9]+d?", rest)  # of a file's name, as in {batch:04d}
-        if name in KINDS and has_number:
+        if name in KINDS and _NUMBER.fullmatch(rest):
             found.append((name, int(rest[1:])))
-        elif (name in KINDS and not is_format) or (resembles_placeholder and has_number):
+        elif _is_misspelled(name, rest):
             raise SettingsError(f"{match[0]} in the command isn't a placeholder: {HOW_TO_WRITE}")
     if [kind for kind, _ in found].count("batch") > 1:
         raise SettingsError(
@@ -87,12 +87,23 @@ def placeholders_in(command: str) -> list[tuple[str, int]]:
     return found
 
 
+def _is_misspelled(name: str, rest: str) -> bool:
+    """Whether braces that aren't a valid placeholder were probably meant as one."""
+    if name in KINDS:  # such as {batch} or {batch=8}
+        is_format = re.fullmatch(r":0[0-9]+d?", rest)  # of a file's name, as in {batch:04d}
+        return not is_format
+    if not _NUMBER.fullmatch(rest):
+        return False
+    is_typo = bool(difflib.get_close_matches(name.lower(), KINDS, n=1, cutoff=0.75))  # {lenght:8}
+    return is_typo or name.lower() in MISTAKEN_KINDS
+
+
 def _check_length_has_placeholder(command: str) -> None:
     """Raise if `{length:N}` is only on intervals, such as the warm-up. Every site would then still
     do all of the steps.
     """
     options = re.findall(r"([\w-]*)[ =]*\{length:[0-9]+\}", command)
-    if options and all(INTERVAL.fullmatch(option) for option in options):
+    if options and all(_INTERVAL_OPTION.fullmatch(option) for option in options):
         raise SettingsError(
             f"{{length:N}} is only on {options[0]}, so the loop wouldn't get shorter: mark its "
             "number of steps or epochs too"
@@ -106,31 +117,28 @@ def fill_placeholders(command: str, num_sites: int) -> tuple[str, Placeholders]:
     found = placeholders_in(command)
     batch = dict(found).get("batch", 0)
     division = division_of(batch, num_sites) if batch else 1
-    is_shortened = False
     if division < num_sites:  # the batch alone doesn't divide all of the work
         _check_length_has_placeholder(command)
+        if division == 1:
+            _check_all_have_effect(found, num_sites)
+    is_shortened = False
     for kind, number in found:
         per_site = number // division if kind == "batch" else ceil_div(number * division, num_sites)
-        if num_sites > 1 and division == 1:
-            _check_has_effect(kind, number, num_sites)
         if kind == "length" and per_site < number:
             is_shortened = True
         command = command.replace(f"{{{kind}:{number}}}", str(per_site))
     return command, Placeholders(division, batch // division, is_shortened)
 
 
-def _check_has_effect(kind: str, number: int, num_sites: int) -> None:
+def _check_all_have_effect(found: list[tuple[str, int]], num_sites: int) -> None:
     """Raise if a placeholder saves nothing, given that the batch isn't divided (b is 1).
 
     That is true of any `{batch:N}`, such as `{batch:7}` with four sites, and of `{length:1}`.
     """
-    if kind == "batch":
-        instead = "{length:N} on its number of steps"
-    elif number == 1:
-        instead = "another number"
-    else:
-        return
-    raise SettingsError(
-        f"{{{kind}:{number}}} can't be divided among {num_sites} sites: write {number} "
-        f"without a placeholder, and mark {instead} instead"
-    )
+    for kind, number in found:
+        if kind == "batch" or number == 1:
+            instead = "{length:N} on its number of steps" if kind == "batch" else "another number"
+            raise SettingsError(
+                f"{{{kind}:{number}}} can't be divided among {num_sites} sites: write {number} "
+                f"without a placeholder, and mark {instead} instead"
+            )

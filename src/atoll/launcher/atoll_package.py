@@ -19,7 +19,7 @@ import atoll
 from atoll.launcher import scripts
 from atoll.launcher.node.part import AtollCopy
 from atoll.launcher.node.start_files import python_command_of
-from atoll.launcher.working_folder import pack_private
+from atoll.launcher.private_tar import pack_private
 
 
 class Package(NamedTuple):

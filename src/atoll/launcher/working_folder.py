@@ -55,11 +55,14 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
     named = {Path(word) for word in re.findall(r"[\w./-]+", commands)}
     sizes: dict[Path, int] = {}  # of the files to upload
     withheld = []
-    for path in _files_in(folder, ignored, named):
-        if ENV_FILE.fullmatch(path.name) and path not in named:
-            withheld.append(path)
-        # A `.env` file that a command names is uploaded even if Git ignores it.
-        elif folder / path not in ignored or ENV_FILE.fullmatch(path.name):
+    for path in _files_in(folder, skipped_folders=ignored, named=named):
+        if ENV_FILE.fullmatch(path.name):
+            is_uploaded = path in named  # even if Git ignores it
+            if not is_uploaded:
+                withheld.append(path)
+        else:
+            is_uploaded = folder / path not in ignored
+        if is_uploaded:
             sizes[path] = (folder / path).lstat().st_size
     if sum(sizes.values()) > MAX_BYTES:
         raise SettingsError(
@@ -72,17 +75,6 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
         for path in sorted(sizes):
             tar.add(folder / path, str(path), recursive=False, filter=_without_owner)
     return PackedFolder(packed.getvalue(), withheld)
-
-
-def pack_private(files: Mapping[str, bytes]) -> bytes:
-    """Build an uncompressed tar file from names and contents. The files have mode 0600."""
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w") as tar:
-        for name, body in files.items():
-            entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(body), 0o600
-            tar.addfile(entry, io.BytesIO(body))
-    return packed.getvalue()
 
 
 def _ignored_in(root: Path) -> set[Path]:
@@ -114,21 +106,26 @@ def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> 
         is_listed = False
         for base, spec in specs.items():  # the innermost file has the last word
             name = path.relative_to(base).as_posix() + ("/" if is_folder else "")
+            # True if a rule lists it, False if a `!` rule exempts it, and None if no rule matches.
             is_match = spec.check_file(name).include
             if is_match is not None:
                 is_listed = is_match
         if is_listed:
             yield path
-        elif (
-            is_folder and os.access(path, os.R_OK) and not _is_excluded_folder(path, is_named=True)
-        ):
-            yield from _listed_in_gitignores(path, specs)
+        elif is_folder and os.access(path, os.R_OK):
+            # Skip only the folders that are excluded even if a command names them.
+            is_never_uploaded = _is_excluded_folder(path, is_named=True)
+            if not is_never_uploaded:
+                yield from _listed_in_gitignores(path, specs)
 
 
-def _files_in(root: Path, skipped: Collection[Path], named: Collection[Path]) -> Iterator[Path]:
-    """Yield the files under `root` as relative paths. Don't enter `skipped` or excluded folders.
+def _files_in(
+    root: Path, skipped_folders: Collection[Path], named: Collection[Path]
+) -> Iterator[Path]:
+    """Yield the files and symbolic links under `root`, as relative paths.
 
-    `named` has the relative paths that the commands mention.
+    The walk doesn't enter `skipped_folders` or excluded folders. `named` has the relative paths
+    that the commands mention.
     """
     for folder, folders, files in os.walk(root):
         paths = [Path(folder, name) for name in (*folders, *files)]
@@ -139,7 +136,10 @@ def _files_in(root: Path, skipped: Collection[Path], named: Collection[Path]) ->
             and path.suffix != ".invite"
             and not _is_excluded_folder(path, is_named=path.relative_to(root) in named)
         ]
-        folders[:] = [path.name for path in kept if path.name in folders and path not in skipped]
+        # `os.walk` only enters the folders that remain in its list.
+        folders[:] = [
+            path.name for path in kept if path.name in folders and path not in skipped_folders
+        ]
         yield from (path.relative_to(root) for path in kept if path.is_symlink() or path.is_file())
 
 
@@ -149,7 +149,9 @@ def _is_excluded_folder(path: Path, is_named: bool) -> bool:
     A fetched model isn't excluded if a command names it, so that a new run can start from it.
     """
     markers = [marker for marker in EXCLUSION_FILES if os.path.lexists(path / marker)]
-    return bool(markers) and not (is_named and markers == [ORIGIN])
+    if markers == [ORIGIN]:  # a folder that Atoll has fetched
+        return not is_named
+    return bool(markers)
 
 
 def _without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:

@@ -7,7 +7,8 @@ knows about the user's *job*, which is the training as one machine would run it.
     who is expected    arrivals.py, absences.py, commands.py, seats.py
     who reads what     leases.py (whole batches); slices.py, reslicing.py, slice_sizes.py (parts)
     plain loops        loops.py, and the files named loop_*.py
-    what work counts   merges.py; for non-IID data iid.py, shares.py, share_weights.py, late_data.py
+    what work counts   merges.py
+    non-IID data       iid_watch.py, iid.py, shares.py, share_weights.py, late_data.py
     learning rate      learning_rate.py
     what sites hear    orders.py
     when it is over    length.py, progress.py, ledger.py, amounts.py, tolerance.py, verdict.py

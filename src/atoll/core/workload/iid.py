@@ -1,7 +1,7 @@
 """Detects non-IID data from the sites' training, without seeing the data.
 
 That two datasets differ proves nothing, because two shards of one corpus are IID. So the syncer
-watches each trusted site for a while after it joins (`merges.py`), and looks for two signs: its
+watches each trusted site for a while after it joins (`iid_watch.py`), and looks for two signs: its
 updates oppose the other sites', or its loss is far above theirs. These numbers are from a
 classifier at two sites (`studies/own_data`):
 

@@ -39,10 +39,10 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL
 from atoll.core.workload import (
     arrivals,
+    iid_watch,
     learning_rate,
     loop_conflicts,
     loop_seats,
-    merges,
     roles,
     share_status,
     shares,
@@ -244,7 +244,7 @@ def finish_join(
     is_additional_site = before.is_new_site and not life.in_place_of
     is_among_first_sites = is_additional_site and arrivals.num_joined(state) <= settings.M
     if is_among_first_sites and shares.is_non_iid(state, run):
-        merges.make_up_for_shares(state, settings, run, state.non_iid_why, out)
+        iid_watch.make_up_for_shares(state, settings, run, state.non_iid_why, out)
 
     # Scripts that count their own steps each get a *seat*: a part of the work (`loop_seats.py`).
     if before.is_new_process and state.view.phase not in (ENDED, SUSPENDED):

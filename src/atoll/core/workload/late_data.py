@@ -7,7 +7,7 @@ site has used up the run while another site was still loading its model. Two rul
    have taken a few steps, the others may train only half of the run's length, and then wait. They
    wait at most `max_away_s` after the last new site joined. Once two sites seem to have the same
    kind of data, the remaining sites are assumed to have it too.
-2. Once the data is known to be non-IID (`extra_length`, for `merges.py`): the run grows, so that
+2. Once the data is known to be non-IID (`extra_length`, for `iid_watch.py`): the run grows, so that
    data that is behind still gets its share.
 
 An example with a length of 400 steps and equal shares: site a trains 200 steps alone, and waits.

@@ -15,7 +15,7 @@ strings. The same code applies a record live and after a restart, so both give t
     seat          how far a seat has read streamed data    `orders.py`
     loop          which seat a plain loop has              `loop_seats.py`
     slices        how the seats divide each batch          `reslicing.py`
-    non-iid       the data has turned out to be non-IID    `merges.py`
+    non-iid       the data has turned out to be non-IID    `iid_watch.py`
 
 A *life* lasts from when a site joins until it leaves, and its number is the *incarnation*. A *seat*
 is a numbered place in the run, which a replacement site inherits. A *plain loop* is a script that

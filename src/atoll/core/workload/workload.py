@@ -34,6 +34,7 @@ from atoll.core.workload import (
     absences,
     batch_check,
     commands,
+    iid_watch,
     joining,
     learning_rate,
     loop_ends,
@@ -180,10 +181,11 @@ class JobWorkload:
         progress.set_unmerged(self.state, self.run, member, amounts)
 
     def on_version(self, merge: Merge, merged_length_before: int, is_recovered: bool) -> None:
-        merges.count(self.state, self.run, merge, merged_length_before, is_recovered)
+        merges.add_to_totals(self.state, self.run, merge, merged_length_before, is_recovered)
 
     def on_cosines(self, merge: Merge, cosines: Iterable[tuple[str, float]], out: Recorder) -> None:
-        merges.watch(self.state, self.settings, self.run, merge, cosines, out)
+        iid_watch.check_merge(self.state, self.settings, self.run, cosines, out)
+        merges.update_pause(self.state, merge)
 
     def on_reconnect(self) -> None:
         self.state.merging_paused_since_s = NEVER

@@ -30,8 +30,8 @@ from atoll.launcher.node.tunnel import (
     heartbeat_command,
     reverse_options,
 )
+from atoll.launcher.private_tar import pack_private
 from atoll.launcher.scripts import function_call
-from atoll.launcher.working_folder import pack_private
 
 
 class ShellEngine(Engine):

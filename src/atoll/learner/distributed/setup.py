@@ -1,8 +1,14 @@
 """Builds a process's `Operations` while the learner joins (`learner/assembly.py`).
 
-This divides the model among the processes, checks that the machines have enough memory and disk
-space, and allocates the memory for cuts and installs, so that a site fails now and not in the
-middle of training.
+`Operations` copies weights out of the model for uploads, and writes merged weights into it. Each
+value of the model is *owned* by one of the site's processes, which does that for it. A process's
+*shard* is its copy of the last merged version of the values that it owns.
+
+Large buffers are checked and allocated here, so that a site fails now and not in the middle of
+training. All processes run this code together, and use two collective calls:
+
+    ranks.exchange(value)    returns a list of every process's value. Values travel as JSON
+    ranks.agreed(function)   calls it, and raises JoinError in all processes if it fails in any
 """
 
 from __future__ import annotations
@@ -46,18 +52,15 @@ def operations_for(
     run_id: str = "",
     folder: Path | None = None,
 ) -> Operations:
-    """Create this process's `Operations`, without starting it. The process's shard of the published
-    model is saved in `folder`, if there is room.
-
-    All processes call this together, and all raise JoinError if any has too little memory.
+    """Create this process's `Operations`, without starting it. Its shard is saved in `folder`, if
+    there is room. All processes raise JoinError if any has too little memory.
     """
-    own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
-    boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
-    division = ranks.agreed(lambda: Division(layout, boxes))
-    if isinstance(ranks, Ranks):
-        ranks.form_teams(division.teams, weights.given.values())
-    model, portions = ModelAccess(division, weights, ranks), division.portions(ranks.rank)
-    num_owned = sum(portion.size for portion in chain.from_iterable(portions))
+    division = _divide_model(ranks, layout, weights)
+    model = ModelAccess(division, weights, ranks)
+    owned_by_fragment = division.portions(ranks.rank)
+    num_owned = sum(portion.size for portion in chain.from_iterable(owned_by_fragment))
+
+    # Check the memory, then allocate it.
     needs = process_needs(
         num_owned=num_owned,
         own_bytes=sum(model.pool.own_bytes),
@@ -66,34 +69,51 @@ def operations_for(
         has_gpu=model.side_stream is not None,
         codec="int4",
     )
-    machines = _needs_by_machine(ranks, needs)
-    here = machines[socket.gethostname()]
-    ranks.agreed(lambda: _check_memory(here))
-    backup = ModelBackup(model, ranks)
+    needs_by_machine = _needs_by_machine(ranks, needs)
+    needs_here = needs_by_machine[socket.gethostname()]
+    ranks.agreed(lambda: _check_memory(needs_here))
+    backup = ModelBackup(model, ranks)  # for the local weights, while merged ones are evaluated
 
     def allocate() -> None:
         model.pool.allocate(model.device, model.side_stream)
         backup.allocate()
 
     ranks.agreed(allocate)
-    # A copy on disk is only useful if every process can save its shard.
-    reasons = ranks.exchange("" if folder is None else _why_no_room(folder, needs, here))
+
+    # Check the disk. A copy there is only useful if every process can save its shard.
+    reasons = ranks.exchange("" if folder is None else _why_no_room(folder, needs, needs_here))
     if any(reasons):
         if ranks.is_first:
             log.warning(NO_COPY, next(filter(None, reasons)))
         folder = None
-    FASTEST.expect(num_owned)
-    shard = ModelShard(portions, model.dtypes, FASTEST)
+
+    FASTEST.expect(num_owned)  # for a large model, start to compile the faster kernels now
+    shard = ModelShard(owned_by_fragment, model.dtypes, FASTEST)
     saved = SavedShard(
         folder,
         shard_identity(run_id, division, ranks.rank),
         shard.values,
         share_done=lambda: channel.progress.share_done,
         machine_bytes=max(
-            sum(process.disk for process in machine) for machine in machines.values()
+            sum(process.disk for process in machine) for machine in needs_by_machine.values()
         ),
     )
-    return Operations(ranks, model, shard, saved, backup, channel.wake.set, channel.die)
+    return Operations(
+        ranks, model, shard, saved, backup, wake=channel.wake.set, on_crash=channel.die
+    )
+
+
+def _divide_model(ranks: Ranks | Alone, layout: Layout, weights: Weights) -> Division:
+    """Decide which process owns which values, from the part (`Box`) of each tensor that it has."""
+    own_boxes = ranks.agreed(
+        lambda: msgspec.to_builtins({name: weights.box(name) for name in weights})
+    )
+    boxes_by_rank = msgspec.convert(ranks.exchange(own_boxes), list[dict[str, Box]])
+    division = ranks.agreed(lambda: Division(layout, boxes_by_rank))
+    if isinstance(ranks, Ranks):  # there are several processes
+        # Those with replicas of the same values, as under DDP, need a process group to broadcast.
+        ranks.form_teams(division.teams, tensors=weights.given.values())
+    return division
 
 
 def saved_versions(ranks: Ranks | Alone, operations: Operations) -> dict[int, Version]:
@@ -102,13 +122,15 @@ def saved_versions(ranks: Ranks | Alone, operations: Operations) -> dict[int, Ve
     """
     own = [operations.saved.load(fragment) for fragment in range(len(operations.versions))]
     versions = {}
-    for fragment, (first, *others) in enumerate(zip(*ranks.exchange(own), strict=True)):
+    loaded_by_rank = ranks.exchange(own)
+    for fragment, (first, *others) in enumerate(zip(*loaded_by_rank, strict=True)):
         if first is not None and all(other == first for other in others):
-            versions[fragment] = Version(*first)
+            versions[fragment] = Version(*first)  # JSON may have made it a list
     return versions
 
 
 def _needs_by_machine(ranks: Ranks | Alone, own: Needs) -> dict[str, list[Needs]]:
+    """The memory and disk space that each of the site's processes needs, by host name."""
     machines: dict[str, list[Needs]] = {}
     for host, needs in ranks.exchange([socket.gethostname(), own]):
         machines.setdefault(host, []).append(Needs(*needs))
@@ -116,6 +138,7 @@ def _needs_by_machine(ranks: Ranks | Alone, own: Needs) -> dict[str, list[Needs]
 
 
 def _check_memory(processes: list[Needs]) -> None:
+    """Raise ValueError if this machine's processes together need more host memory than is free."""
     needed_bytes, free_bytes = sum(process.host for process in processes), free_memory_bytes()
     if needed_bytes > free_bytes:
         who = f"the {len(processes)} processes" if len(processes) > 1 else "the process"
