@@ -137,12 +137,12 @@ class TransferThreads:
         if errors:
             raise errors[0]
 
-    def measure(self, move: Callable[[], Body | None], *, counts: bool) -> Body | None:
+    def measure(self, move: Callable[[], Body | None], *, shows_speed: bool) -> Body | None:
         """Call `move`, which transfers a file and returns its content, and return that content.
 
-        If `counts` is true, the transfer's size and duration go into `meter`.
+        If `shows_speed` is true, the transfer's size and duration go into `meter`.
         """
-        if not counts:
+        if not shows_speed:
             return move()
         body = None
         with self._meter_lock:

@@ -97,7 +97,7 @@ class Transport(ABC):
     num_connections: int = NUM_CONNECTIONS
     """The number of threads in each pool. Each thread has its own connection."""
     is_served: ClassVar[bool]
-    """Whether files come from a merger, which can add up increments for us."""
+    """Whether files come from a merger, which can add up increments for us, and not a store."""
 
     def __post_init__(self) -> None:
         self.num_received = 0
@@ -148,9 +148,11 @@ class Transport(ABC):
 
         If this upload was tried before (`again`), send only the tiles that haven't arrived.
         `wanted` is called before each tile to check that the upload is still needed.
+
+        Each attempt sends some tiles and commits, and the answer says what the next must send.
         """
-        # After an interruption, send nothing at first: the commit's answer says what is missing.
         all_tiles = range(len(upload.layout.tiles[upload.fragment]))
+        # After an interruption, send nothing at first: the commit's answer says what is missing.
         to_send: Sequence[int] = () if again else all_tiles
         for attempt in range(1, TRIES + 2):  # one extra, for an attempt that only commits
             try:
@@ -172,28 +174,31 @@ class Transport(ABC):
         wanted: Callable[[], bool] = lambda: True,
     ) -> None:
         """Send these tiles, or all of them, without a commit."""
-        layout = upload.layout
-        tiles = layout.tiles[upload.fragment]
+        order = in_lane_order(upload.layout, upload.fragment, numbers)
+        self.up.carry(caller_connection, order, partial(self._send_tile, upload, wanted))
 
-        def send(connection: Connection, tile: int) -> None:
-            _raise_unless(wanted)
-            lane = tiles[tile].owner(layout.num_lanes)
-            body = upload.body(tile)
+    def _send_tile(
+        self, upload: TileUpload, wanted: Callable[[], bool], connection: Connection, tile: int
+    ) -> None:
+        """Send one tile, and measure the link's speed with it. Several threads call this."""
+        _raise_unless(wanted)
+        tiles = upload.layout.tiles[upload.fragment]
+        lane = tiles[tile].owner(upload.layout.num_lanes)
+        body = upload.body(tile)
 
-            def put() -> Body:
-                self.put(connection, upload.place, tile, body, lane)
-                return body  # `measure` needs its size
+        def put() -> Body:
+            self.put(connection, upload.place, tile, body, lane)
+            return body  # `measure` needs its size
 
-            self.up.measure(put, counts=_shows_speed(tiles, tile))
-
-        self.up.carry(caller_connection, in_lane_order(layout, upload.fragment, numbers), send)
+        self.up.measure(put, shows_speed=_shows_speed(tiles, tile))
 
     def _commit(
         self, caller_connection: Connection, upload: TileUpload, wanted: Callable[[], bool]
     ) -> Sequence[int]:
         """Commit, and return the tiles that are missing.
 
-        Through a bucket, the mergers may still be reading the tiles. Then this asks again.
+        If the tiles travel through a storage bucket, the mergers may still be reading them from
+        there. This repeats the request until they have finished.
         """
         path = self.endpoint.path(f"{upload.place}/{COMMIT}")
         request = Request("POST", path, upload.commit())
@@ -201,7 +206,7 @@ class Transport(ABC):
             _raise_unless(wanted)
             answer = decoded(caller_connection.ask(request), Committed)
             if not answer.is_reading:
-                # Ignore tile numbers that this upload doesn't have. All its tiles have digests now.
+                # Ignore numbers that aren't tiles of this upload. By now, `digests` has them all.
                 return [tile for tile in answer.missing if tile in upload.digests]
             self.up.note_progress()  # so that the wait doesn't look like a stalled upload
 
@@ -245,35 +250,37 @@ class Transport(ABC):
         Raises LinkBrokenError, RefusedError or BadCopyError.
         """
         tiles = layout.tiles[fragment]
-
-        def read_all_tiles(chain: Chain) -> Update:
-            download = Download(
-                chain, tiles, base, own_files=own_files, is_served=self.is_served, arrivals=kept
-            )
-
-            def read(connection: Connection, tile: int) -> None:
-                download.read(self.reader(connection, layout, fragment, tile), tile)
-
-            self.down.carry(caller_connection, in_lane_order(layout, fragment), read)
-            return download.result()
-
         base_version = -1 if base is None else base.version
         chain = self.chain(caller_connection, fragment, base_version, at_least)
         try:
-            while True:
+            while True:  # once for each chain that we try
                 if len(chain.full.tiles) != len(tiles):
                     raise BadCopyError(f"fragment {fragment} has other tiles in this run")
                 try:
-                    return read_all_tiles(chain)
-                except TileDamaged:
-                    # A file may only be missing because the syncer has written a new full copy
-                    # during our download, and deleted the old files. If so, try the new chain.
+                    download = Download(
+                        chain, tiles, base, own_files, is_served=self.is_served, arrivals=kept
+                    )
+                    return self._read_tiles(caller_connection, layout, fragment, download)
+                except TileDamaged:  # also raised for a missing file
+                    # The syncer may have written a new full copy during our download, and deleted
+                    # the old files. If so, try the new chain. Otherwise the damage is real.
                     old_full_copy = chain.full.name
                     chain = self.chain(caller_connection, fragment, base_version, NEWEST)
                     if chain.full.name == old_full_copy:
                         raise
         except (CopyDiffers, TileDamaged, ValueError) as error:
             raise BadCopyError(str(error)) from error
+
+    def _read_tiles(
+        self, caller_connection: Connection, layout: Layout, fragment: int, download: Download
+    ) -> Update:
+        """Read all tiles of a fragment in parallel. `download` chooses each tile's files."""
+
+        def read(connection: Connection, tile: int) -> None:
+            download.read(self.reader(connection, layout, fragment, tile), tile)
+
+        self.down.carry(caller_connection, in_lane_order(layout, fragment), read)
+        return download.result()
 
     def reader(
         self, connection: Connection, layout: Layout, fragment: int, tile: int
@@ -284,7 +291,7 @@ class Transport(ABC):
         def get(name: str, max_bytes: int) -> Body | None:
             lane = tiles[tile].owner(layout.num_lanes)
             move = partial(self.get, connection, lane, name, max_bytes)
-            body = self.down.measure(move, counts=_shows_speed(tiles, tile))
+            body = self.down.measure(move, shows_speed=_shows_speed(tiles, tile))
             self.num_received += len(body or b"")
             return body
 

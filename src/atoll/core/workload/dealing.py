@@ -75,7 +75,7 @@ class LoaderState:
         """
 
     def own_epoch(self, first: int = 0) -> Iterator[Any]:
-        """The next epoch in this site's own order, without its `first` batches.
+        """The next epoch in this site's own order, leaving out `first` batches at its start.
 
         The epoch begins at batch `start` and wraps around: with 5 batches, for example 3 4 0 1 2.
         """
@@ -84,7 +84,10 @@ class LoaderState:
         return islice(whole, first, None)
 
     def leased_epoch(self, first: int, epochs: Epochs) -> Iterator[Any]:
-        """Leased batches for the rest of an epoch, of which `first` batches have been drawn."""
+        """Leased batches for the rest of an epoch, of which `first` batches have been drawn.
+
+        `epochs` ends the epoch early, once the sites together have read the dataset.
+        """
         epochs.begin()
         num_left = max(0, self.num_batches - first) if self.num_batches else None
         for num_drawn, batch in enumerate(islice(self._leased, num_left), first + 1):
@@ -100,6 +103,7 @@ class LoaderState:
         while True:
             positions = self.leases.take_lease(math.ceil(self.batch_samples))
             if positions:
+                # A batch belongs to the lease that has its first sample, so both ends round up.
                 self.epoch, first_sample = divmod(positions.start, self.leases.num_samples)
                 first_batch = math.ceil(first_sample / self.batch_samples)
                 stop_batch = math.ceil((first_sample + len(positions)) / self.batch_samples)

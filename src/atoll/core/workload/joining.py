@@ -119,7 +119,7 @@ def with_dataset(state: WorkloadState, name: str, plan: Plan, data_rule: str) ->
     expected_sites = {*members, *joining, *state.listed, *finished} - {name}
     # The joining site's own earlier plan comes first, so that it keeps its dataset if it can.
     known_plans = {who: theirs for who in (name, *plans) if (theirs := plans.get(who))}
-    rule_in_force = state.length.rule_with(data_rule)  # "auto" keeps the run's earlier rule
+    rule_in_force = state.length.data_rule_in_force(data_rule)  # "auto" keeps the earlier rule
     id_if_new = f"{name} {view.incarnation}"  # `incarnation` is the number of the run's newest life
     dataset = identify(plan.job.data, known_plans, rule_in_force, expected_sites, id_if_new)
     return replace(plan, dataset=dataset)

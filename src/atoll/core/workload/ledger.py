@@ -90,7 +90,9 @@ def _datasets_by_epochs(
 ) -> tuple[Amounts, ...]:
     """The amounts of each dataset, if each is due its epochs."""
     length = state.length
-    key_by_seat = {number: length.key_of(seat.plan) for number, seat in state.seats.taken.items()}
+    key_by_seat = {
+        number: length.dataset_key(seat.plan) for number, seat in state.seats.taken.items()
+    }
     return _count_datasets(state, length.due_by_dataset(run), key_by_seat, unseen)
 
 

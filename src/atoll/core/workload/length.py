@@ -66,7 +66,7 @@ class Length:
     work_in_configs: int = 0
     """The length that the sites' configs (`plans`) ask for."""
     work_by_dataset: dict[str, int] = field(default_factory=dict)
-    """The samples in all epochs over each dataset, by `key_of`."""
+    """The samples in all epochs over each dataset, by `dataset_key`."""
     work_in_checkpoint: int = 0
     """How much of that length was already trained in the checkpoint from which the run begins."""
     checkpoint_plan: Plan = field(default_factory=Plan)
@@ -131,7 +131,7 @@ class Length:
         """The work in one step of a site with this plan, if it has whole batches."""
         return self.step_work(plan.assignment.step_size if plan else 0)
 
-    def key_of(self, plan: Plan) -> str:
+    def dataset_key(self, plan: Plan) -> str:
         """A plan's key in `work_by_dataset`. Epochs only add up over declared datasets."""
         match self.data_rule:
             case "auto":  # datasets are apart if the sites' commands name them differently
@@ -147,7 +147,9 @@ class Length:
             return {key: (1 - run.share_skipped) * due for key, due in self.work_by_dataset.items()}
         # A checkpoint has only trained on the dataset of the site that loaded it.
         is_loaded = self.checkpoint_plan in self.plans.values()
-        skipped = {self.key_of(self.checkpoint_plan): self.work_in_checkpoint} if is_loaded else {}
+        skipped = (
+            {self.dataset_key(self.checkpoint_plan): self.work_in_checkpoint} if is_loaded else {}
+        )
         return {key: due - skipped.get(key, 0) for key, due in self.work_by_dataset.items()}
 
     def in_config_steps(self, amount: int, run: RunSettings) -> int:
@@ -156,7 +158,7 @@ class Length:
 
     def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
         """Whether the run may grow for this site's share: as a founder, or with declared data."""
-        if name in self.founders or self.rule_with(run.data_rule) == "own":
+        if name in self.founders or self.data_rule_in_force(run.data_rule) == "own":
             return True
         # Commands declare it too, if some command names other data than this site's does.
         named_data = {other.dataset.declared_as for other in self.plans.values()}
@@ -167,7 +169,7 @@ class Length:
     def apply_join(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
         """Apply the record of a trusted site's join, with the run's setting `data` at that time."""
         old_rule = self.data_rule
-        self.data_rule = self.rule_with(data)
+        self.data_rule = self.data_rule_in_force(data)
         if role == FOLLOWS:
             if self.data_rule != old_rule:
                 self.recount()
@@ -205,7 +207,7 @@ class Length:
         """The length that one plan asks for."""
         return plan.assignment.steps * self.step_work_of(plan)
 
-    def rule_with(self, rule: str) -> DataRule:
+    def data_rule_in_force(self, rule: str) -> DataRule:
         """The data rule in force with this setting.
 
         "auto" keeps the earlier rule, so that removing the setting doesn't shorten the run.
@@ -239,7 +241,7 @@ class Length:
         for plan in (trainers or loops).values():
             amount = self._amount_of(plan)
             if plan.job.epochs:
-                key = self.key_of(plan)
+                key = self.dataset_key(plan)
                 by_dataset[key] = max(amount, by_dataset.get(key, 0))
             else:
                 longest_fixed = max(longest_fixed, amount)

@@ -1,16 +1,24 @@
 """Chooses a joining site's *role*: what its job does to the run's length.
 
-`joining.py` asks once for each trusted site that joins, and logs the answer. `length.py` applies
-it. The first row that fits decides:
+A site joins with a `Plan`: its `job` (the user's config), its `assignment` (the steps that it would
+take in this run), and the identity of its `dataset`. `Length` computes the run's length from the
+plans that have a say in it, `Length.plans`.
+
+`joining.py` asks `role_of` once for each trusted site that joins, and logs the answer. `length.py`
+applies it. The first row that fits decides:
 
     the site                                          role      the length
     is a founder: the run begins with it              FOUNDS    is that of the longest such job
     states no length                                  FOLLOWS   stays
     has another length in its config than before      EDITS     is computed again with that config
+      unless that edit doesn't count (see below)      FOLLOWS   stays
+    joins after the run's end                         FOLLOWS   stays
     counts epochs over a newly declared dataset       ADDS      grows by those epochs
     is any other site                                 FOLLOWS   stays
 
-After the run's end, no site adds a dataset, and an edit only counts if it lengthens the run.
+A *plain loop* is a script that ends by itself (`Job.ends_itself`), unlike a trainer, which the run
+stops. In two cases, an edit only counts if it lengthens the run: after the run's end, and if a
+plain loop edits a length that comes from plain loops.
 
 The user *declares* that sites have different data with the setting `data`, or with commands that
 name different data. `why_undeclared` refuses a site whose data differs without that.
@@ -50,12 +58,15 @@ def why_undeclared(
 
     Adding up its epochs could double the run, and counting them once would skip samples.
     """
+    # "auto" means that `data` doesn't say. `length` remembers if it did earlier in the run.
     is_declared = run.data_rule != "auto" or length.data_rule != "auto"
-    if is_declared or run.budget or not plan.job.epochs:
+    has_length_in_run_file = bool(run.budget)  # then the sites' epochs don't set the length
+    if is_declared or has_length_in_run_file or not plan.job.epochs:
         return None
     for other_name, other in others.items():
-        is_other = plan.dataset.id != other.dataset.id
-        if other.job.epochs and is_other and length.key_of(plan) == length.key_of(other):
+        has_other_data = plan.dataset.id != other.dataset.id
+        counts_as_same_data = length.dataset_key(plan) == length.dataset_key(other)
+        if other.job.epochs and has_other_data and counts_as_same_data:
             ours, theirs = plan.job.data, other.job.data
             problem = problems.OtherData(other_name, name, theirs.num_rows, ours.num_rows)
             return Reason.of("other_data", problem)
@@ -68,20 +79,30 @@ def role_of(
     """What a joining site's plan does to the length: `FOUNDS`, `EDITS`, `ADDS` or `FOLLOWS`."""
     if situation.is_founding:
         return FOUNDS
-    if plan is None or not (plan.assignment.steps or plan.job.ends_itself):
+    if plan is None or not _states_length(plan):
         return FOLLOWS
     if _is_edited(length, plan, situation):
         # A loop that resumes from its own checkpoint looks shorter, but the run isn't.
         may_have_resumed = length.is_from_plain_loops and plan.job.ends_itself
         may_shorten = not (situation.has_ended or may_have_resumed)
-        is_longer = _planned_with(length, name, plan, EDITS, run) > length.work_in_configs
+        is_longer = _would_edit_lengthen(length, name, plan, run)
         return EDITS if may_shorten or is_longer else FOLLOWS
-    if situation.has_ended or not plan.job.epochs:
+    if situation.has_ended:
         return FOLLOWS
-    # Tell datasets apart by the present setting `data`, which `length` hasn't been given yet.
-    key_of = replace(length, data_rule=length.rule_with(run.data_rule)).key_of
-    known_datasets = {key_of(other) for other in length.plans.values()}
-    return FOLLOWS if key_of(plan) in known_datasets else ADDS
+    return ADDS if plan.job.epochs and _has_new_dataset(length, plan, run) else FOLLOWS
+
+
+def _states_length(plan: Plan) -> bool:
+    """Whether a plan has a length. A plain loop always has one, even if it isn't known yet."""
+    return bool(plan.assignment.steps or plan.job.ends_itself)
+
+
+def _has_new_dataset(length: Length, plan: Plan, run: RunSettings) -> bool:
+    """Whether the user has declared this site's data to differ from all data in the length."""
+    # The setting `data` may have changed. `length` only learns that when the join is applied.
+    updated = replace(length, data_rule=length.data_rule_in_force(run.data_rule))
+    known_datasets = {updated.dataset_key(other) for other in length.plans.values()}
+    return updated.dataset_key(plan) not in known_datasets
 
 
 def _is_edited(length: Length, plan: Plan, situation: Situation) -> bool:
@@ -91,7 +112,7 @@ def _is_edited(length: Length, plan: Plan, situation: Situation) -> bool:
     batch isn't an edit.
     """
     asked = _length_in(plan.job)
-    if situation.before is None:
+    if situation.before is None:  # a new site
         known = [_length_in(other.job) for other in length.plans.values()]
         return not situation.others and asked not in known
     if asked != _length_in(situation.before.job):
@@ -102,11 +123,11 @@ def _is_edited(length: Length, plan: Plan, situation: Situation) -> bool:
     return has_new_epochs and do_all_agree
 
 
-def _planned_with(length: Length, name: str, plan: Plan, role: str, run: RunSettings) -> int:
-    """What `length.work_in_configs` would be after this site had joined with this role."""
+def _would_edit_lengthen(length: Length, name: str, plan: Plan, run: RunSettings) -> bool:
+    """Whether the sites' configs would ask for more work after this edit. Tries it on a copy."""
     trial = replace(length, plans=dict(length.plans))
-    trial.apply_join(name, plan, role, run.data_rule, length.founded_s)
-    return trial.work_in_configs
+    trial.apply_join(name, plan, EDITS, data=run.data_rule, now_s=length.founded_s)
+    return trial.work_in_configs > length.work_in_configs
 
 
 def _epoch_of(plan: Plan) -> tuple[str, int]:
@@ -115,5 +136,5 @@ def _epoch_of(plan: Plan) -> tuple[str, int]:
 
 
 def _length_in(job: Job) -> tuple[int, float, bool]:
-    """A length as the config gives it."""
+    """A length as the config gives it. This is only compared for equality."""
     return job.steps, job.epochs, job.ends_itself

@@ -65,11 +65,13 @@ class Script:
         """
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
-        """The dataset indices for the site's next step."""
+        """The dataset indices for the site's next step. `loop` is the site's own training loop,
+        which shuffles its samples for each epoch.
+        """
         return loop.next_samples(self.batch_size(site))
 
     def received(self, name: str) -> Received:
-        """What the site reports to the syncer about the batches that it has trained on."""
+        """The site's report to the syncer on the batches that its model has received."""
         return Received()
 
 
@@ -78,7 +80,10 @@ class TrainerScript(Script):
 
     @property
     def _division(self) -> int:
-        """The factor by which each site's batch is smaller than the task's."""
+        """The factor by which each site's batch is smaller than the task's.
+
+        A task without an `accumulation` can be divided down to single samples.
+        """
         return division_of(self.task.accumulation or self.task.batch_size, self.num_sites)
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
@@ -87,7 +92,7 @@ class TrainerScript(Script):
         else:  # the site has its own dataset, so its digest must differ from the others'
             data = Data(self.batch_size(site), num_rows=len(site.rows), digest=name)
         job = Job(data, accumulation=self._division, steps=self.task.steps)
-        return Plan.of(job, self._division)
+        return Plan.of(job, num_sites=self._division)  # so that the accumulation is fully divided
 
     def batch_size(self, site: SimulatedSite) -> int:
         return self.task.batch_size // self._division
@@ -128,6 +133,7 @@ class SlicedScript(Script):
         """For each site, its slices of the remaining batches."""
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
+        # "indexed" means that a sampler chooses each batch's samples, unlike in a stream.
         data = Data(self.task.batch_size, order="indexed", digest=SAME)
         return Plan.of(
             Job(data, steps=self.own_steps, ends_itself=True, least_rows=self._min_samples)
@@ -144,7 +150,7 @@ class SlicedScript(Script):
             start=0,
         )
         self._slicers[name] = Slicer(self.plan(name, site).job, run_progress)
-        self._slices[name] = self._slicers[name].epoch(loader, 0)
+        self._slices[name] = self._slicers[name].epoch(loader, num_drawn=0)
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
         samples = torch.tensor(next(self._slices[name]))
@@ -185,3 +191,4 @@ SCRIPTS = {
     "marked batch": PlaceholderScript,
     "marked length": PlaceholderScript,
 }
+"""The class for each value of `Task.loop`. "marked" says which number has the placeholder."""

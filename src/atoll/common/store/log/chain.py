@@ -180,6 +180,12 @@ class Chain(msgspec.Struct, frozen=True):
         """This chain without the parts that a reader with version `base` (-1: none) doesn't need.
 
         For a small model, the list of files would otherwise be larger than the files to download.
+        With a full copy of version 16 and the increments 12 to 19, these increments remain:
+
+            base 19   19         none is needed, but the last one says which version is the newest
+            base 18   19         the reader won't consider the full copy (`FEW_INCREMENTS`)
+            base 14   15 to 19   it may read these, or the full copy and 17 to 19
+            base 3    17 to 19   it has to read the full copy
         """
         # A reader without a version may find that its own initial weights equal version 0.
         increments = self.after(max(0, base))
