@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.common.observe.tape.read import Tape, Tapes, read_tapes
-from atoll.common.observe.tape.verify import played
+from atoll.common.observe.tape.verify import replay_tape
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
@@ -127,7 +127,9 @@ def measure(tapes: Tapes, began_s: float, storm_s: float) -> Measured:
     merged = live = 0
     for tape in tapes.tapes:
         before: tuple[int, int] | None = None
-        for entry, core in played(tape, lambda _: None) if tape.header.role == "syncer" else ():
+        for entry, core in (
+            replay_tape(tape, lambda _: None) if tape.header.role == "syncer" else ()
+        ):
             at_s, event = entry.now_s + tape.header.clock_s - began_s, entry.event
             match event:
                 case msg.LearnerReport() if event.incarnation:
@@ -180,7 +182,7 @@ def tokens_of(tapes: Iterable[Tape], sizes: Sequence[int]) -> dict[str, int]:
     last = {tape.party: tape for tape in learners}
     for tape in learners:
         state = None
-        for _, core in played(tape, lambda _: None):
+        for _, core in replay_tape(tape, lambda _: None):
             state = core and core.state
         if not isinstance(state, LearnerState):
             continue

@@ -18,7 +18,7 @@ from websockets.sync.client import ClientConnection
 from atoll.common.protocol import AccessError, WireError
 from atoll.common.protocol.constants import LEARNER_HEADER, PROTOCOL
 from atoll.common.protocol.frames import encode as frame_of
-from atoll.common.protocol.model_files import BASE, ModelFiles
+from atoll.common.protocol.model_files import BASE_MODEL_KEY, ModelFiles
 from atoll.common.protocol.passes import Role
 from atoll.common.protocol.sanitize import model_files_in
 from atoll.common.store.log.chain import tile_digest
@@ -202,7 +202,7 @@ def test_model_files_name_no_path_and_no_foreign_class() -> None:
     for name in ("tokenizer_config.json", "Special_Tokens_Map.json", "sentence_bert_config.json"):
         assert received(name, known | paths) == known
     for base, kept in (("some/model", "some/model"), ("/home/key", None), ("a/../../b", None)):
-        assert received("adapter_config.json", {BASE: base}) == {BASE: kept}
+        assert received("adapter_config.json", {BASE_MODEL_KEY: base}) == {BASE_MODEL_KEY: kept}
         assert model_files_in(json.dumps({"base": base}).encode()).base == (kept or "")
     pooling = "sentence_transformers.models.Pooling"
     assert received("modules.json", [{"type": pooling, "path": "1_Pooling"}])

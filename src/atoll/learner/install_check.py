@@ -14,7 +14,7 @@ Suppose that an install moves a value from 1.00 to 1.50, and that the second ste
 A value only votes if the install moved it much further than a step does. Otherwise normal training
 could have moved it back. None of this waits for a GPU: the votes are read at a later step.
 
-`SpotChecks` (`spot_checks.py`) calls this. A *piece* is a range of a tensor that this process owns.
+`SpotChecks` (`spot_checks.py`) calls this. A *slice* is a range of a tensor that this process owns.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from atoll.learner.errors import LearnerOverError
 
 REST_STEPS = 16
 """Steps to wait before following another install, unless the last one was overwritten."""
-NUM_PIECES, VALUES_PER_PIECE = 4, 1024
+NUM_SLICES, VALUES_PER_SLICE = 4, 1024
 """How many slices of tensors are followed through an install, and about how many values of each."""
 MIN_INSTALL_TO_STEP_RATIO = 3.0
 """A value votes if the install moved it this many times as far as a step does."""
@@ -51,12 +51,12 @@ log = logging.getLogger("atoll.learner")
 
 @dataclass(slots=True)
 class _Followed:
-    """Values sampled from some pieces of a fragment, at four moments. Each list has a tensor for
-    each piece, and is empty until its moment has come.
+    """Values sampled from some slices of a fragment, at four moments. Each list has a tensor for
+    each slice, and is empty until its moment has come.
     """
 
     fragment: int
-    pieces: Sequence[Slice]
+    slices: Sequence[Slice]
     before_install: list[Tensor]
     after_install: list[Tensor] = field(default_factory=list)
     after_step_1: list[Tensor] = field(default_factory=list)
@@ -73,9 +73,11 @@ class InstallCheck:
         self._follow_from_step = 0
         """No new install is followed before this step."""
         self._num_followed = 0
-        """Seeds the random choice of pieces, without touching the script's random numbers."""
+        """Seeds the random choice of slices, without touching the script's random numbers."""
         self._votes = DeviceScalars()
-        """The results of `_count_votes` that are on their way from the GPU."""
+        """The results of `_count_votes` that are on their way from the GPU. `give` starts the
+        copy, and `take` returns those that have arrived.
+        """
         self._strikes = Counter[str]()
         """For each tensor, how many of its followed installs in a row were overwritten."""
         self._num_idle = 0
@@ -93,15 +95,15 @@ class InstallCheck:
         """Follow the install inside this block, if it is time to check one."""
         followed = self._followed
         if followed is None and step >= self._follow_from_step:
-            pieces = self._choose_pieces(fragment)
-            if pieces:
-                followed = _Followed(fragment, pieces, before_install=self._sample(pieces))
+            slices = self._choose_slices(fragment)
+            if slices:
+                followed = _Followed(fragment, slices, before_install=self._sample(slices))
         yield
         if followed is not None and followed.fragment == fragment:
             # This is the followed install, or another install of the same fragment. In that case,
             # sample again, so that its change isn't taken for a step's.
-            followed.before_step_2 = self._sample(followed.pieces)
-            if not followed.after_step_1:
+            followed.before_step_2 = self._sample(followed.slices)
+            if not followed.after_step_1:  # no step has been taken since the followed install
                 followed.after_install = followed.before_step_2
             self._followed = followed
 
@@ -117,36 +119,34 @@ class InstallCheck:
         """Sample the followed values. After the second step, count the votes."""
         if self._access.refresh is not None:  # the tensors are copies, as of a JAX model's
             self._access.refresh(self._access.names_in([followed.fragment]))
-        now = self._sample(followed.pieces)
-        if not followed.after_step_1:
+        now = self._sample(followed.slices)
+        if not followed.after_step_1:  # this was the first step
             followed.after_step_1 = followed.before_step_2 = now
             return
         self._votes.give(_count_votes(followed, now))
         self._followed = None
         self._follow_from_step = step + REST_STEPS
 
-    def _choose_pieces(self, fragment: int) -> list[Slice]:
+    def _choose_slices(self, fragment: int) -> list[Slice]:
         """Choose which slices of a fragment's parameters to follow: those of suspects (tensors
         with a strike), or else random ones.
         """
-        pieces = [
-            piece for piece in self._access.slices[fragment] if not piece.span.piece.is_buffer
-        ]
+        slices = [slice_ for slice_ in self._access.slices[fragment] if not slice_.is_statistic]
         # Stay with a suspect until it is cleared.
-        suspects = [piece for piece in pieces if self._strikes[piece.name]]
+        suspects = [slice_ for slice_ in slices if self._strikes[slice_.name]]
         self._num_followed += 1
         if suspects:
-            return suspects[:NUM_PIECES]
-        return Random(self._num_followed).sample(pieces, min(NUM_PIECES, len(pieces)))
+            return suspects[:NUM_SLICES]
+        return Random(self._num_followed).sample(slices, min(NUM_SLICES, len(slices)))
 
     @torch.no_grad()
-    def _sample(self, pieces: Sequence[Slice]) -> list[Tensor]:
-        """Copy evenly spaced values of each piece, in fp32. The positions never change."""
+    def _sample(self, slices: Sequence[Slice]) -> list[Tensor]:
+        """Copy evenly spaced values of each slice, in fp32. The positions never change."""
         samples = []
-        for piece in pieces:
-            values = self._access.tensors[piece.name].flatten()[piece.start : piece.stop]
+        for slice_ in slices:
+            values = self._access.tensors[slice_.name].flatten()[slice_.start : slice_.stop]
             # `| 1` makes the stride odd. An even one could hit the same columns in every row.
-            stride = (len(values) // VALUES_PER_PIECE) | 1
+            stride = (len(values) // VALUES_PER_SLICE) | 1
             samples.append(values[::stride].to(self._access.device, torch.float32, copy=True))
         return samples
 
@@ -159,7 +159,7 @@ class InstallCheck:
             if num_votes < MIN_VOTES:
                 continue
             if votes[f"{name} overwritten"] < OVERWRITTEN_SHARE * num_votes:
-                del self._strikes[name]
+                del self._strikes[name]  # the install survived, which ends the streak
                 continue
             self._strikes[name] += 1
             self._follow_from_step = 0  # check the very next install
@@ -204,8 +204,8 @@ def _count_votes(followed: _Followed, now: Sequence[Tensor]) -> dict[str, Tensor
         followed.before_step_2,
         now,
     )
-    for piece, before, installed, stepped, before_step_2, after_step_2 in zip(
-        followed.pieces, *samples, strict=True
+    for slice_, before, installed, stepped, before_step_2, after_step_2 in zip(
+        followed.slices, *samples, strict=True
     ):
         second_step = (after_step_2 - before_step_2).abs()
         # After the first step: the distances from the values before and after the install.
@@ -218,9 +218,9 @@ def _count_votes(followed: _Followed, now: Sequence[Tensor]) -> dict[str, Tensor
         usual_step = second_step.maximum(rms_step).maximum(first_step)
         has_moved_far = (installed - before).abs() > MIN_INSTALL_TO_STEP_RATIO * usual_step
         # A clipped or pruned value stays exactly at its old value.
-        is_free = from_old + second_step > 0
-        votes = has_moved_far & is_free
-        counts[f"{piece.name} votes"] = votes.sum()
-        counts[f"{piece.name} overwritten"] = (votes & (from_old < from_new)).sum()
-        counts[f"{piece.name} changed"] = (from_new + second_step).count_nonzero()
+        is_not_pinned = from_old + second_step > 0
+        votes = has_moved_far & is_not_pinned
+        counts[f"{slice_.name} votes"] = votes.sum()
+        counts[f"{slice_.name} overwritten"] = (votes & (from_old < from_new)).sum()
+        counts[f"{slice_.name} changed"] = (from_new + second_step).count_nonzero()
     return counts

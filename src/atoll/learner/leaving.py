@@ -6,6 +6,8 @@
 
 The *driver* (`driver.py`) is the thread that talks to the syncer, and sends the work. This thread
 keeps copying the model's fragments for it meanwhile (`OneProcess.leave`, `Together.leave`).
+The driver publishes its state in the *channel*. `processes` acts for all of the site's processes
+together, whether there is one or several.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ INITIAL_MODEL_OUTAGE_S = 300.0
 """A loop that has ended stops waiting for the initial model after an outage this long."""
 GOODBYE_S = 5.0
 """How long saying goodbye and closing the connections may take."""
-NOT_TRAINED = (
+WEIGHTS_REPLACED_WARNING = (
     "%s: its weights were replaced after the last step, as with an EMA or a checkpoint. That isn't "
     "training, so the work since its last merges isn't sent"
 )
@@ -43,25 +45,38 @@ class Leaving:
         processes: OneProcess | Together,
         reporter: StepReporter,
         counters: Counters,
-        notice: LeaveSignal,
+        leave_signal: LeaveSignal,
         spot_checks: SpotChecks,
     ):
         self._name, self._processes, self._channel = name, processes, processes.channel
         self._reporter, self._counters = reporter, counters
-        self._notice, self._spot_checks = notice, spot_checks
+        self._spot_checks = spot_checks
+        self._leave_signal = leave_signal
+        """Whether this process has been told to leave, for example by SIGTERM."""
 
     def await_initial_model(self) -> None:
-        """Wait until the run's initial model is saved, because no work can be sent until then."""
+        """Wait until the run's initial model is saved, because no work can be sent until then.
+
+        Gives up if the learner has stopped or must leave, or the syncer stays unreachable.
+        """
         channel, processes = self._channel, self._processes
-        if not channel.progress.has_begun:
+        if not self._is_initial_model_saved:
             log.info("%s: waiting until the initial weights are saved (Ctrl-C to skip)", self._name)
         unreachable_s = 0.0  # counted in polls, so that all processes give up together
-        while not (channel.progress.has_begun or channel.over or channel.crash):
-            must_leave = processes.must_leave(self._notice.is_given)
+        while not self._is_initial_model_saved:
+            if channel.over or channel.crash:  # the learner has stopped, or its driver has crashed
+                return
+            must_leave = processes.must_leave(self._leave_signal.is_given)
             if must_leave or unreachable_s > INITIAL_MODEL_OUTAGE_S:
                 return
+            # Sleep for one poll. The condition is never true, because this loop does the checking.
             processes.wait(self._reporter.report(), lambda: False, INITIAL_MODEL_POLL_S)
-            unreachable_s = unreachable_s + INITIAL_MODEL_POLL_S if channel.trouble else 0.0
+            is_unreachable = bool(channel.trouble)
+            unreachable_s = unreachable_s + INITIAL_MODEL_POLL_S if is_unreachable else 0.0
+
+    @property
+    def _is_initial_model_saved(self) -> bool:
+        return self._channel.progress.has_begun
 
     def leave(self, limit_s: float | None, why: str, is_done: bool) -> None:
         """Send the remaining work if there is time, then shut down.
@@ -75,17 +90,17 @@ class Leaving:
         is_orderly = limit_s is None or limit_s > 0
         if limit_s is None:
             limit_s = self._reporter.send_limit_s()
-        if self._notice.is_given:
-            why, is_done = f"it received {self._notice.name}", False
+        if self._leave_signal.is_given:
+            why, is_done = f"it received {self._leave_signal.name}", False
             log.info("%s: %s", self._name, why)
         try:
-            may_send = is_orderly and not self._channel.why_over
-            if may_send and self._spot_checks.were_weights_replaced():
-                log.warning(NOT_TRAINED, self._name)
+            has_stopped = bool(self._channel.why_over)
+            if is_orderly and not has_stopped and self._spot_checks.were_weights_replaced():
+                log.warning(WEIGHTS_REPLACED_WARNING, self._name)
                 processes.tell_driver(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
                 limit_s = 0.0
             if is_orderly:  # even if no time is left, because other processes are waiting
-                self._counters.wait_for_device()
+                self._counters.wait_for_device()  # so that the last report is complete
                 processes.leave(self._reporter.report(), ev.LeaveAsked(why, limit_s, is_done))
             if is_done or is_orderly:
                 processes.say_goodbye()  # or the other processes take this exit for a crash
@@ -106,9 +121,10 @@ class Leaving:
         operations.model.before_writing()  # a GPU copy may still be reading the parameters
         operations.backup.release()
         if self._channel.has_run_ended:
-            # `atoll down` uses the model's copy if the syncer's disk is lost.
+            # `saved` is this site's copy of the model on disk. Keep it if `atoll up` has started
+            # the site: `atoll down` uses it if the syncer's disk is lost.
             operations.saved.finish(keep_files=site.is_under_up())
-        self._notice.forget()  # restore the script's own signal handlers
+        self._leave_signal.forget()  # restore the script's own signal handlers
         if self._channel.has_run_ended:
             site.report(RunEnded())
         site.tell_supervisor("left")

@@ -23,7 +23,7 @@ MODEL_FILES_BYTES = 64 << 20
 MAX_FILES = 32
 AUTO_MODEL = "AutoModel"
 """The class that loads a model whose configuration names no architecture."""
-BASE = "base_model_name_or_path"
+BASE_MODEL_KEY = "base_model_name_or_path"
 """The key in adapter_config.json that names the base model. It may only hold a Hub name."""
 
 

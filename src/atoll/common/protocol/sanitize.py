@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from atoll.common.protocol import WireError
-from atoll.common.protocol.model_files import BASE, MAX_FILES, ModelFiles, TokenizerJson
+from atoll.common.protocol.model_files import BASE_MODEL_KEY, MAX_FILES, ModelFiles, TokenizerJson
 
 CODE_KEYS = (
     "auto_map",
@@ -71,20 +71,34 @@ class _Layer(msgspec.Struct):
 def model_files_in(body: bytes) -> ModelFiles:
     """Decode and sanitize a learner's upload of model files.
 
-    Raises WireError unless each file is a text file with a simple name.
+    Raises WireError if the upload is malformed, or has a name that isn't allowed.
     """
     try:
         files = msgspec.json.decode(body, type=ModelFiles)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
         raise WireError("malformed", f"not the files of a model: {error}") from error
     texts = {name: _sanitized_text(name, text) for name, text in files.texts.items()}
-    base = files.base if is_hub_name(files.base) else ""
+    base = files.base if is_hub_name(files.base) else ""  # the model that the learner loaded
     files = msgspec.structs.replace(files, texts=texts, base=base)
+    _check_tensor_names(files)
+    _check_file_names(files)
+    return files
+
+
+def _check_tensor_names(files: ModelFiles) -> None:
+    """Raise WireError unless each tensor is exported to a valid folder, under a name of its own.
+
+    `files.folders` and `files.names` map a tensor's name in the run to those in the export.
+    """
     if not all(map(_is_valid_folder, files.folders.values())):
         raise WireError("malformed", "a tensor of the model is in a folder with an invalid name")
     exported_names = {(files.folders.get(name), exported) for name, exported in files.names.items()}
     if len(exported_names) < len(files.names):
         raise WireError("malformed", "two tensors of the model would have the same name")
+
+
+def _check_file_names(files: ModelFiles) -> None:
+    """Raise WireError if there are too many files, or one isn't a text file with a simple name."""
     bad_names = [name for name in files.texts if _FILE_NAME.match(name) is None]
     if bad_names or len(files.texts) > MAX_FILES:
         what = f"{len(files.texts)} files"
@@ -95,7 +109,6 @@ def model_files_in(body: bytes) -> ModelFiles:
             f"{what}: a model can have at most {MAX_FILES} files, with names ending in .json, .txt "
             "or .jinja",
         )
-    return files
 
 
 def _sanitized_text(path: str, text: str) -> str:
@@ -119,9 +132,12 @@ def _sanitized_text(path: str, text: str) -> str:
         cleaned = _without_unsafe_keys(parsed)
         if name in ARGUMENT_FILES and isinstance(cleaned, dict):
             cleaned = _without_unknown_strings(cleaned)
-        if name == "adapter_config.json" and isinstance(cleaned, dict) and BASE in parsed:
-            # This key was removed as a path, but an adapter needs its base model's name.
-            cleaned[BASE] = parsed[BASE] if is_hub_name(str(parsed[BASE])) else None
+        if name == "adapter_config.json" and isinstance(cleaned, dict) and BASE_MODEL_KEY in parsed:
+            # "base_model_name_or_path" was removed as a path, but an adapter needs its base
+            # model. So keep it if it is a name on the Hub.
+            cleaned[BASE_MODEL_KEY] = (
+                parsed[BASE_MODEL_KEY] if is_hub_name(str(parsed[BASE_MODEL_KEY])) else None
+            )
         # A file that had nothing to remove keeps its exact text.
         return text if cleaned == parsed else json.dumps(cleaned, indent=2) + "\n"
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:

@@ -16,9 +16,15 @@ It is *merged* once it is in the model. The run's totals are related like this (
     trained_work         700   the sum of those two
     fraction_trained     0.7
 
-A *plain loop* is a script that runs to its own end (`loops.py`). A time of `NEVER` (infinity) means
-that the event hasn't happened. Snapshots store these dataclasses by field name, so a renamed field
-has to be converted in `common/store/log/core_state.py`.
+The run stops a trainer when the length is reached, and may give it *leases*: ranges of samples to
+read. A *plain loop* is a script that runs to its own end instead (`loops.py`). Plain loops with the
+same data divide the work by each training on a *slice* (a part) of every batch.
+
+A site's *plan* is its *job*, the user's training as one machine would run it, and what the site is
+to do with that job. A *member* is the method's view of a site that is in the run.
+
+A time of `NEVER` (infinity) means that the event hasn't happened. Snapshots store these dataclasses
+by field name, so a renamed field has to be converted in `common/store/log/core_state.py`.
 """
 
 from __future__ import annotations
@@ -59,7 +65,7 @@ class Life:
     plan: Plan | None = None
     """The site's job, and what the run does with it; None if it has stated no job."""
     training_kind: str = ""
-    """The kind of training that the site reported: a code from `core/scaling.py`."""
+    """The kind of training that the site reported, such as `NEW_MODEL` (`core/scaling.py`)."""
     in_place_of: str = ""
     """The missing site that this site replaces, if any (`absences.py`)."""
     counted_fraction: float = 1.0
@@ -103,6 +109,7 @@ class TrustedSite:
     counted_steps: float = 0.0
     """The part of `merged_steps` that counted, because its data wasn't too far ahead."""
     non_iid_signs: Signs = field(default_factory=Signs)
+    """The evidence on whether its data differs from the other sites' (`iid.py`)."""
     losses: RecentLosses = field(default_factory=RecentLosses)
     """Its latest training losses. They are cleared whenever a new trusted site joins."""
     process_samples: int = 0
@@ -125,6 +132,11 @@ class TrustedSite:
         """Its dataset's ID, or empty if that ID is only assumed (`datasets.py`)."""
         dataset = (self.plan or NO_PLAN).dataset
         return dataset.id if dataset.is_verified else ""
+
+    def add_timed_steps(self, num_steps: int, step_work: float, step_s: float) -> None:
+        """Count steps that each did `step_work`, and took `step_s`."""
+        self.timed_work += num_steps * step_work
+        self.timed_duration_s += num_steps * step_s
 
     def begin_process(self) -> None:
         """Add the last process's counts to the earlier ones. A new process counts from 0."""
@@ -161,7 +173,7 @@ class Loops:
     """What a run of plain loops has decided, besides its seats. See `loops.py` and `slices.py`."""
 
     last_on_time_s: float = -NEVER
-    """When the last site that was on time joined; minus infinity before the first."""
+    """When a site last joined while the run was still starting; minus infinity before the first."""
     slicings: list[Slicing] = field(default_factory=list)
     """The run's slicings, in the order of their positions."""
     have_overlapped: bool = False
@@ -186,6 +198,7 @@ class WorkloadState(_WithView):
     leases: LeaseBook = field(default_factory=LeaseBook)
     """Which samples of a shared dataset are handed out to which site."""
     length: Length = field(default_factory=Length)
+    """How much the run has to train, and in which unit."""
     loops: Loops = field(default_factory=Loops)
     seats: Seats = field(default_factory=Seats)
 
@@ -197,7 +210,7 @@ class WorkloadState(_WithView):
     missing: dict[str, Missing] = field(default_factory=dict)
     """Missing sites, starting with the one that has been missing longest."""
     listed: list[str] = field(default_factory=list)
-    """The sites that `atoll up` has started last; empty in a run that was started by hand."""
+    """The sites of the latest `atoll up`; empty in a run that was started by hand."""
     lists_own_data: bool = False
     """Whether the commands of the `listed` sites name different data."""
 
@@ -239,9 +252,9 @@ class WorkloadState(_WithView):
     is_scaled: bool = False
     """Whether the learning rate is scaled automatically."""
     rate_factor: float = 1.0
-    """The factor for the learning rate of a site with whole batches."""
+    """The factor for the learning rate of a site whose batches aren't sliced."""
     scaled_s: float = 0.0
-    """When `rate_factor` and `extent` were last computed."""
+    """The instant at which `rate_factor` and `extent` were last refreshed."""
     extent: Extent = UNKNOWN
     """How many steps and rounds the run is expected to have (`extent.py`)."""
 
@@ -276,6 +289,18 @@ class WorkloadState(_WithView):
         self.leases.give_back(member.incarnation)
         self.unmerged_work -= self.lives.pop(member.name).unmerged_work
 
+    def reset_after_restart(self) -> None:
+        """Drop what is out of date when the syncer has restarted."""
+        # Unmerged work and step times come from reports, which the sites will send again.
+        self.unmerged_work, self.idle_since_s = 0.0, NEVER
+        for life in self.lives.values():
+            life.unmerged_work, life.timing_from_s = 0.0, NEVER
+        # Return the leases of sites that are no longer members. An incarnation is a life's number.
+        incarnations = {member.incarnation for member in self.view.roster.members.values()}
+        for incarnation in list(self.leases.by_life):
+            if incarnation not in incarnations:
+                self.leases.give_back(incarnation)
+
     @property
     def is_in_first_half(self) -> bool:
         """Whether at most half of the run is trained. True if its length is unknown."""
@@ -288,7 +313,9 @@ class WorkloadState(_WithView):
 
     @property
     def trains_new_model(self) -> bool:
-        """Whether the model is new: by the merge rule, or by the first site, which tells sooner."""
+        """Whether the model is trained from scratch, according to the last merge or to the first
+        site's report, which is known sooner.
+        """
         return self.view.is_new_model or self.first_training_kind == NEW_MODEL
 
     @property

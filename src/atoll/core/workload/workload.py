@@ -6,8 +6,11 @@ has happened. `JobWorkload` is that object. Nearly all of its methods only call 
 the rule, so this file also serves as an index. `method/interface.py` documents each method.
 
 A *member* is a site that is currently in the run, and `report` is its latest report. Its *life*
-lasts from joining until leaving. Its *orders* say which data to read, at which learning rate, and
-when to stop. A function that gets `out` may write log records and notify sites through it.
+lasts from joining until leaving, and `incarnation` is that life's number. Its *orders* say which
+data to read, at which learning rate, and when to stop. A *lease* assigns it a range of samples.
+
+`state.view` is the method's state, read-only. A function that gets `out` may write log records and
+notify sites through it. Each record, whether new or replayed, comes back here through `apply`.
 """
 
 from __future__ import annotations
@@ -59,12 +62,15 @@ class JobWorkload:
         self.state = state
         self.settings = settings
         self.run = run
-        self._before: joining.Before | None = None
-        """Set by the record of a new life, for the call of `on_join` that follows it."""
+        self._state_before_join: joining.Before | None = None
+        """The state before the newest life began. `apply` notes it, so that `on_join`, which is
+        called next, can tell the user what the new site has changed.
+        """
 
     # ------------------------------------------------------------ may this site join?
 
     def is_listed(self, name: str) -> bool:
+        """Whether `atoll up` has started this site in its latest launch."""
         return name in self.state.listed
 
     def why_no_length(self, report: LearnerReport) -> Reason | None:
@@ -85,8 +91,9 @@ class JobWorkload:
         return loop_orders.warning_for(self.state, self.run, member)
 
     def refresh_orders(self, out: Recorder) -> None:
-        last_refresh_s = self.state.scaled_s  # `learning_rate.update` sets it
-        if self.state.view.now_s >= last_refresh_s + learning_rate.EVERY_S:
+        """Now and then, adapt the division of the work and the learning rate to the sites."""
+        refreshed_at_s = self.state.scaled_s  # `learning_rate.update` sets it
+        if self.state.view.now_s >= refreshed_at_s + learning_rate.EVERY_S:
             loop_seats.update(self.state, self.settings, self.run, out)
             learning_rate.update(self.state, self.settings, self.run, out)
 
@@ -103,6 +110,7 @@ class JobWorkload:
     # ------------------------------------------------------------ what does its work count?
 
     def weigh(self, fragment: FragmentView, terms: Sequence[MergeTerm]) -> Weighed | None:
+        """Weigh a merge's terms by their datasets' shares. None if the run has no such shares."""
         if not shares.sites_with_shares(self.state, self.run):
             return None
         return share_weights.weigh(self.state, self.settings, self.run, fragment, terms)
@@ -137,6 +145,7 @@ class JobWorkload:
     # ------------------------------------------------------------ is the run over?
 
     def update_progress(self, out: Recorder) -> None:
+        """Recompute how far the run is, and notify the sites if that changes who has to stop."""
         before = self.state.is_trained, self.state.resting
         progress.update(self.state, self.settings, self.run)
         if (self.state.is_trained, self.state.resting) != before:  # some site has to stop or go on
@@ -154,23 +163,26 @@ class JobWorkload:
     # ------------------------------------------------------------ what has happened
 
     def apply(self, kind: str, fields: Fields) -> None:
-        if kind == "incarnation":
-            self._before = joining.state_before(self.state, self.run, fields)
+        if kind == "incarnation":  # the record of a new life
+            self._state_before_join = joining.state_before(self.state, self.run, fields)
         records.apply(self.state, self.settings, kind, fields)
 
     def on_join(self, member: MemberView, out: Recorder) -> Mapping[str, str]:
-        assert self._before is not None, "a life begins with a record"
-        return joining.finish_join(self.state, self.settings, self.run, member, self._before, out)
+        assert self._state_before_join is not None, "a life begins with a record"
+        return joining.finish_join(
+            self.state, self.settings, self.run, member, self._state_before_join, out
+        )
 
     def on_step(self, member: MemberView, num_steps: int) -> None:
         """Note a trusted site's position, speed and loss, after it has taken `num_steps` more."""
-        state, report, site = self.state, member.report, self.state.sites.get(member.name)
-        if site is None:  # a guest
+        state, report = self.state, member.report
+        site = state.sites.get(member.name)
+        if site is None:  # an untrusted site
             return
         loop_steps.note_report(state, self.run, member)
         if report.step_s:
-            site.timed_work += num_steps * progress.length_per_step(state, self.run, member)
-            site.timed_duration_s += num_steps * report.step_s
+            step_work = progress.length_per_step(state, self.run, member)
+            site.add_timed_steps(num_steps, step_work, report.step_s)
         if "loss" in report.metrics:
             site.losses.add(report.metrics["loss"])
             if shares.is_watching_for_non_iid(state, self.run):
@@ -188,6 +200,7 @@ class JobWorkload:
         merges.update_pause(self.state, merge)
 
     def on_reconnect(self) -> None:
+        """The first site is back after all were away, so end any pause in merging."""
         self.state.merging_paused_since_s = NEVER
 
     def on_departure(
@@ -207,13 +220,4 @@ class JobWorkload:
         commands.record_command(self.state, self.settings, self.run, command, was_member, out)
 
     def on_restart(self) -> None:
-        state = self.state
-        # Unmerged work and step times come from reports, which the sites will send again.
-        state.unmerged_work, state.idle_since_s = 0.0, NEVER
-        for life in state.lives.values():
-            life.unmerged_work, life.timing_from_s = 0.0, NEVER
-        # Return the leases of sites that are no longer members.
-        incarnations = {member.incarnation for member in state.view.roster.members.values()}
-        for incarnation in list(state.leases.by_life):
-            if incarnation not in incarnations:
-                state.leases.give_back(incarnation)
+        self.state.reset_after_restart()

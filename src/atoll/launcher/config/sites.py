@@ -4,7 +4,8 @@
 settings, so learners never see them.
 
 The same file may have keys for `atoll plan` (`plan_file.py`), such as a site's speed. These are the
-fields of the classes in `prediction_input`, and are ignored here.
+fields of the classes in `prediction_input`, and are ignored here. That module's `Amount` and
+`Count` are a float and an int with bounds.
 
 `plain` is a file's content as `tomllib` returns it.
 
@@ -34,7 +35,9 @@ SYNCER = "syncer"
 HERE = "here"
 """The value of `on` that means the user's own machine."""
 TABLES = ("launch", SYNCER, "site")
-"""The tables that this module reads. `SYNCER_TABLES` are those with the run's settings."""
+"""The tables that this module reads. The others, such as [run] and [protocol], have the settings
+of the syncer program (`SYNCER_TABLES`). [syncer] isn't one of those: it only says where that runs.
+"""
 is_site_name = re.compile(r"(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*").fullmatch
 """Returns a match for up to 40 letters and digits, with single `-` or `_` between them."""
 _GPUS = re.compile(r"([\w.-]+:)?[0-9]+")
@@ -161,14 +164,14 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
 
     `name` is the run's name, unless the file sets one.
     """
-    plan_keys = field_names(prediction_input.Setup)
+    plan_keys = field_names(prediction_input.Setup)  # the top-level keys for `atoll plan`
     left_out = {*TABLES, *plan_keys}
     settings = {key: value for key, value in plain.items() if key not in left_out}
     site_tables = plain.get("site", [])
     if not isinstance(site_tables, list):
         raise SettingsError("[site]: write [[site]], once for each site")
     _check_are_tables(plain, site_tables)
-    settings["run"] = {"run": name, **settings.get("run", {})}
+    settings["run"] = {"run": name, **settings.get("run", {})}  # `run` in [run] is the run's name
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
     syncer = _site_table(plain.get(SYNCER, {}), prediction_input.SyncerPlace, SYNCER, launch)
     for key in ("name", "count", "nodes", "command"):
@@ -183,9 +186,9 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
         if names.count(taken) > 1:
             raise SettingsError(f"the name {taken!r} is taken: give each site its own")
     file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
-    file.syncer_settings(
-        price_per_hour=1.0
-    )  # to check the rest. The real prices depend on the engines
+    # Build the syncer's settings, only to validate them. `max_cost` is refused without a price,
+    # and the real prices aren't known yet, so pass a dummy.
+    file.syncer_settings(price_per_hour=1.0)
     return file
 
 
@@ -252,7 +255,7 @@ def _site_table(
     for variable in (*launch.env, *site.env, *launch.secrets):
         if not _VARIABLE.fullmatch(variable):  # don't repeat it: it may include a secret's value
             raise SettingsError("secrets and env need names of variables, such as HF_TOKEN")
-    # `interruptions_per_hour` is a key of `atoll plan`, and `use_spot` is SkyPilot's option.
+    # Two other keys imply `spot`: `atoll plan`'s `interruptions_per_hour`, and SkyPilot's option.
     is_spot = site.spot or table.get("interruptions_per_hour") or site.options.get("use_spot")
     command = f"{site.command} {site.args}".strip() if site.command else ""
     return replace(site, command=command, args="", env=launch.env | site.env, spot=bool(is_spot))

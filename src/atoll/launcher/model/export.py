@@ -28,7 +28,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from atoll.common.protocol.model_files import BASE, ModelFiles
+from atoll.common.protocol.model_files import BASE_MODEL_KEY, ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.new_folder import atomic_folder
 from atoll.launcher.model.base_model import frozen_tensors
@@ -161,7 +161,7 @@ def _write_library_files(folder: Path, files: ModelFiles, base_name: str) -> Non
         (folder / "config.json").rename(folder / "base_config.json")
     if base_name:
         settings = json.loads(files.texts["adapter_config.json"])
-        write_json(folder / "adapter_config.json", {**settings, BASE: base_name})
+        write_json(folder / "adapter_config.json", {**settings, BASE_MODEL_KEY: base_name})
 
 
 def _write_tensors(

@@ -122,6 +122,11 @@ class Slice:
         return self.span.piece.name
 
     @property
+    def is_statistic(self) -> bool:
+        """Whether the tensor is from `register_buffer`, rather than a parameter."""
+        return self.span.piece.is_buffer
+
+    @property
     def numel(self) -> int:
         return self.stop - self.start
 

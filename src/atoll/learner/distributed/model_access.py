@@ -2,7 +2,9 @@
 
 A *cut* copies a fragment (a group of the model's tensors) for upload, and an *install* writes a
 merged version of it. Each value is *owned* by one of the site's processes, in ranges called
-*slices* (`division.py`). Under DDP, a process also *holds* replicas of the others' slices.
+*slices* (`division.py`). Under DDP, a process also *holds* replicas of the others' slices. A
+slice's *team* is the ranks that hold it. Tensors from `register_buffer`, such as BatchNorm's
+running mean, are called *statistics* here, because a *buffer* is memory for a fragment's copy.
 
 This runs in the training thread, so it goes over the values only once and never waits for a GPU:
 
@@ -43,7 +45,9 @@ class ModelAccess:
     """This process's part of the model. Only the training thread may read or write it."""
 
     def __init__(self, division: Division, weights: Weights, ranks: Ranks | Alone):
-        self.layout, self.tensors, self.division = division.layout, weights, division
+        self.layout, self.division = division.layout, division
+        self.tensors = weights
+        """This process's shard of each tensor, by name."""
         self._ranks = ranks
         fragments = range(division.layout.num_fragments)
         self._held_slices = [
@@ -102,10 +106,9 @@ class ModelAccess:
             self._copy_statistics(cut)
         for install in installs:
             with self.installing(install.fragment):
-                values = self.pool.staging(install.buffer, install.fragment).items()
-                self._write(install.fragment, values, install.adds)
+                self._write(install.fragment, self._buffer_views(install), install.adds)
         if installs:
-            self._after_write(install.fragment for install in installs)
+            self._update_forward_copies(install.fragment for install in installs)
         # The side streams copy the parameters once the step and the installs have run.
         for device, side in self._side_streams.items():
             side.wait_stream(training_stream(device))
@@ -117,18 +120,20 @@ class ModelAccess:
             self.before_writing()
         return [event for _, event in events]
 
+    def _buffer_views(self, copy: FragmentCopy) -> Iterable[tuple[Slice, Tensor]]:
+        """Each slice of the fragment that this process owns, with its part of the buffer."""
+        return self.pool.staging(copy.buffer, copy.fragment).items()
+
     def _copy_statistics(self, cut: FragmentCopy) -> None:
-        """Copy a fragment's *statistics* into the cut's buffer: the tensors from `register_buffer`,
-        such as BatchNorm's running mean.
-        """
-        for slice_, target in self.pool.staging(cut.buffer, cut.fragment).items():
-            if slice_.span.piece.is_buffer:
+        """Copy a fragment's statistics into the cut's buffer."""
+        for slice_, target in self._buffer_views(cut):
+            if slice_.is_statistic:
                 self._copy_out(slice_, target, may_overlap=False)  # the forward pass changes them
 
     def _copy_parameters(self, cut: FragmentCopy) -> None:
         """Copy a fragment's parameters into the cut's buffer."""
-        for slice_, target in self.pool.staging(cut.buffer, cut.fragment).items():
-            if not slice_.span.piece.is_buffer:
+        for slice_, target in self._buffer_views(cut):
+            if not slice_.is_statistic:
                 self._copy_out(slice_, target, may_overlap=True)
 
     def _copy_out(self, slice_: Slice, target: Tensor, may_overlap: bool) -> None:
@@ -154,7 +159,7 @@ class ModelAccess:
         flats = {name: tensor.reshape(-1) for name, tensor in tensors.items()}
         for slice_, value in values:
             target = flats[slice_.name][slice_.start : slice_.stop]
-            if adds and not slice_.span.piece.is_buffer:
+            if adds and not slice_.is_statistic:
                 target.add_(value.to(target.device))
             else:
                 target.copy_(value)
@@ -169,7 +174,8 @@ class ModelAccess:
 
     def _tensor(self, name: str) -> Tensor:
         """This process's part of a tensor. Raises ValueError if its size has changed."""
-        tensor, numel = self.tensors[name], self.division.boxes[self._ranks.rank][name].numel
+        tensor = self.tensors[name]
+        numel = self.division.boxes[self._ranks.rank][name].numel  # a box is a shard's extent
         if tensor.numel() != numel:
             raise ValueError(f"{name} has {tensor.numel()} values, but had {numel} when it joined")
         return tensor.detach()
@@ -180,7 +186,7 @@ class ModelAccess:
             {piece.name for index in fragments for piece in self.layout.fragments[index].pieces}
         )
 
-    def _after_write(self, fragments: Iterable[int]) -> None:
+    def _update_forward_copies(self, fragments: Iterable[int]) -> None:
         """Update the copies that the forward pass uses, such as FSDP's gathered parameters."""
         self.tensors.update_model(self.names_in(fragments), self.division.boxes)
 
@@ -191,7 +197,7 @@ class ModelAccess:
         self.before_writing()
         for fragment in fragments:
             self._write(fragment, values_of(fragment), adds=False)
-        self._after_write(fragments)
+        self._update_forward_copies(fragments)
 
     def read(self, slice_: Slice) -> Tensor:
         """The model's current values of a slice, flattened."""

@@ -1,7 +1,9 @@
 """`atoll verify`: replays a run's tapes, and checks the rules in `checks.py`.
 
 A tape records the events that a *core* (the state machine of the syncer or a learner) has handled.
-The events go through the cores again, which have to make the same decisions as before.
+The events go through the cores again, which have to make the same decisions (*effects*) as before.
+Each *party* (the syncer, or a learner) records its own tapes. `Checks` sees every replayed event,
+and collects the violations of all rules in `checks.wrong`, as pairs of a rule's name and a text.
 
 Torn tapes, whose end is cut off, and missing tapes are reported but aren't errors: processes get
 killed, and old files are deleted. A damaged tape is an error, and so is a gap in the file numbers.
@@ -23,6 +25,7 @@ from atoll.core.learner.core import LearnerCore
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.core import SyncerCore
 
+# The names of the rules that are checked here. `RULES` has those of `Checks`.
 WHOLE = "tapes_are_whole"
 LEDGER = "ledger_has_no_gap_or_overlap"
 REPLAY = "same_events_same_decisions"
@@ -66,35 +69,40 @@ def verify(root: Path) -> VerifyReport:
     found = read_tapes(root)
     report = VerifyReport(torn=found.torn, missing=found.missing)
     report.parties = list(dict.fromkeys(tape.party for tape in found.tapes))
-    wrong = [(WHOLE, text) for text in found.damage]
+    violations = [(WHOLE, text) for text in found.damage]
     settings = found.tapes[0].header.settings if found.tapes else ProtocolSettings()
-    checks = Checks(settings, wrong=wrong, num_checked=Counter({WHOLE: len(found.tapes)}))
+    checks = Checks(settings, wrong=violations, num_checked=Counter({WHOLE: len(found.tapes)}))
 
     # The syncer's tapes come first: the learners' tapes are checked against its merges.
     syncer_tapes = [tape for tape in found.tapes if tape.header.role == "syncer"]
     if syncer_tapes:
         checks.begin(syncer_tapes[0].state)
     for tape in syncer_tapes:
-        _play(tape, checks, report)
+        _check_tape(tape, checks, report)
 
     # If the syncer's recording is incomplete, learners may rightly know of merges that it lacks.
-    # That happens if the syncer was killed, so that its last tape wasn't closed.
-    is_last_tape_closed = {tape.party: tape.ended for tape in syncer_tapes}
-    unseen_fragments = sorted(set(range(settings.P)) - set(checks.versions))
-    if unseen_fragments or found.damage or not all(is_last_tape_closed.values()):
+    all_fragments = set(range(settings.P))  # the model is split into P fragments
+    unseen_fragments = sorted(all_fragments - checks.versions.keys())
+    if unseen_fragments or found.damage or not _are_last_tapes_closed(syncer_tapes):
         checks.has_gaps = True
     for tape in found.tapes:
         if tape.header.role == "learner":
-            _play(tape, checks, report)
+            _check_tape(tape, checks, report)
 
     if unseen_fragments:
         report.missing.append(f"the syncer's tapes don't have fragments {unseen_fragments}")
-    merged_learners = {id.learner for id, _ in checks.merged_in}
+    merged_learners = {upload_id.learner for upload_id, _fragment in checks.merged_in}
     for name in sorted(merged_learners - set(report.parties)):
         report.missing.append(f"there is no tape for {name}")
     report.checks = _results(checks)
     report.ok = not checks.wrong
     return report
+
+
+def _are_last_tapes_closed(tapes: list[Tape]) -> bool:
+    """Whether each party has closed its last tape. A process that is killed doesn't."""
+    last_tape_of = {tape.party: tape for tape in tapes}  # later tapes replace earlier ones
+    return all(tape.ended for tape in last_tape_of.values())
 
 
 def _results(checks: Checks) -> list[CheckResult]:
@@ -108,10 +116,10 @@ def _results(checks: Checks) -> list[CheckResult]:
     return results
 
 
-def _play(tape: Tape, checks: Checks, report: VerifyReport) -> None:
+def _check_tape(tape: Tape, checks: Checks, report: VerifyReport) -> None:
     """Replay a tape, and check every entry."""
 
-    def differs(text: str) -> None:
+    def record_difference(text: str) -> None:
         # Another version of Atoll may rightly decide differently, so that is only a note.
         recorded_by = tape.header.atoll_version
         if recorded_by == __version__:
@@ -121,41 +129,44 @@ def _play(tape: Tape, checks: Checks, report: VerifyReport) -> None:
                 f"Atoll {recorded_by} decided differently than {__version__}: {text}"
             )
 
-    checks.settings = tape.header.settings  # K may change across a restart
-    for entry, core in played(tape, differs):
+    checks.settings = tape.header.settings  # the quorum K may change across a restart
+    for entry, core in replay_tape(tape, record_difference):
         checks.num_checked[REPLAY] += 1
         checks.handle(tape.party, core, entry.event, entry.effects)
         if isinstance(core, LearnerCore):
             checks.num_checked[LEDGER] += 1
-            checks.wrong += [(LEDGER, f"{tape.party}: {t}") for t in check_learner(core.state)]
+            for violation in check_learner(core.state):
+                checks.wrong.append((LEDGER, f"{tape.party}: {violation}"))
 
 
 Core = SyncerCore | LearnerCore
-CORE_FAILS = (AssertionError, ValueError, LookupError, ArithmeticError, TypeError, AttributeError)
+CORE_ERRORS = (AssertionError, ValueError, LookupError, ArithmeticError, TypeError, AttributeError)
 """What a core may raise if an event doesn't fit its state."""
 
 
-def played(tape: Tape, differs: Callable[[str], None]) -> Iterator[tuple[TapedEvent, Core | None]]:
+def replay_tape(
+    tape: Tape, on_difference: Callable[[str], None]
+) -> Iterator[tuple[TapedEvent, Core | None]]:
     """Replay a tape, yielding each entry and the core that has just handled it. If a decision
-    differs, call `differs`. From then on the core is None, because its state has diverged.
+    differs, call `on_difference`. From then on the core is None, because its state has diverged.
     """
     where = f"{tape.party}, {tape.path.name}"
     core: Core | None = None
     try:
-        core = core_of(tape)
+        core = _restore_core(tape)
         for number, entry in enumerate(tape.entries()):
             if core is not None:
-                wrong = _difference(core, entry)
-                if wrong:
+                difference = _replay_entry(core, entry)
+                if difference:
                     at = f"{where}, entry {number} at {entry.now_s:.3f} s, {entry.event}"
-                    differs(f"{at}: {wrong}")
+                    on_difference(f"{at}: {difference}")
                     core = None
             yield entry, core
     except TapeError as error:
-        differs(str(error))
+        on_difference(str(error))
 
 
-def core_of(tape: Tape) -> Core:
+def _restore_core(tape: Tape) -> Core:
     """The recorded core, in its state before the first event."""
     header, state = tape.header, tape.state
     if header.role == "learner":
@@ -165,11 +176,13 @@ def core_of(tape: Tape) -> Core:
     return SyncerCore.restore(header.settings, header.run, state)
 
 
-def _difference(core: Core, entry: TapedEvent) -> str:
-    """How a replayed decision differs from the recorded one. Empty if it doesn't."""
+def _replay_entry(core: Core, entry: TapedEvent) -> str:
+    """Let the core handle an entry, and say how its decision differs from the recorded one.
+    Empty if it doesn't.
+    """
     try:
         effects: list[Effect] = core.handle(entry.now_s, entry.event)
-    except CORE_FAILS as error:
+    except CORE_ERRORS as error:
         return f"the replayed core fails: {type(error).__name__}: {error}"
     if effects == entry.effects:
         return ""
