@@ -23,7 +23,7 @@ import typer
 
 from atoll.cli.output import AsJson, WaitsForOptimizer, log_to_stderr, print_json
 from atoll.common.links.endpoint import endpoint_of, find_invite
-from atoll.common.protocol import site
+from atoll.common.protocol import site as site_env
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.places import address_of, is_bucket
 from atoll.core.ids import LONGEST_NAME, is_name
@@ -36,21 +36,23 @@ from atoll.launcher.node.state import StateFile
 from atoll.launcher.node.supervisor import Supervisor
 
 WAIT_S = 300.0
-"""How long to wait for a run to start in a bucket."""
+"""How long to wait for a run to start in a bucket, and for the syncer to answer."""
 
 
 def run(
     command: Annotated[
         list[str], typer.Argument(metavar="-- COMMAND", help="The command that trains.")
     ],
-    invite: Annotated[str, typer.Option(envvar=site.INVITE, help="The run's invite or bucket.")],
+    invite: Annotated[
+        str, typer.Option(envvar=site_env.INVITE, help="The run's invite or bucket.")
+    ],
     name: Annotated[
-        str, typer.Option(envvar=site.NAME, help="This site's name. Keep it across restarts.")
+        str, typer.Option(envvar=site_env.NAME, help="This site's name. Keep it across restarts.")
     ],
     checkpoint: Annotated[
         Path,
         typer.Option(
-            envvar=site.CHECKPOINT,
+            envvar=site_env.CHECKPOINT,
             file_okay=False,
             help="Folder for this site's copy of the model.",
         ),
@@ -93,16 +95,19 @@ def run(
     has_placeholders = bool(placeholders_in(shlex.join(command)))
     log_to_stderr("info")
     if wait_for_optimizer:
-        os.environ[site.WAIT_FOR_OPTIMIZER] = "1"
+        os.environ[site_env.WAIT_FOR_OPTIMIZER] = "1"
     # Use absolute paths, because the training command may change its working directory.
-    place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
+    invite_location = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = checkpoint.absolute()
-    found_invite = find_invite(place, WAIT_S)
+    found_invite = find_invite(invite_location, WAIT_S)
     if has_placeholders:
         command = _fill_placeholders(command, found_invite)
+    # With --json, the command prints to stderr, which leaves stdout for the result.
     line = CommandLine(command, leave_s=leave_s, start_s=start_s, keeps_stdout=as_json)
-    program = SiteProgram(line, found_invite, place, name, checkpoint)
-    reason = Supervisor(program, Restarts(may_move=True), StateFile()).run()
+    program = SiteProgram(line, found_invite, invite_location, name, checkpoint)
+    # A scheduler may move the site to another node, so exit with 1 if the command keeps failing.
+    restarts = Restarts(may_move=True)
+    reason = Supervisor(program, restarts, StateFile()).run()
     print(f"atoll: {name}: {reason.why}", file=sys.stderr)
     if as_json:
         print_json({"command": "run", "name": name, "code": reason.code, "why": reason.why})
@@ -110,11 +115,16 @@ def run(
 
 
 def _fill_placeholders(command: list[str], invite: Invite) -> list[str]:
-    """Replace the command's placeholders. This asks the syncer how many sites the run has (M)."""
+    """Replace the command's placeholders. This asks the syncer how many sites the run has.
+
+    It also sets an environment variable, which tells Atoll inside the command how the batch or the
+    length was divided.
+    """
     from atoll.learner.first_contact import FirstContact
 
     with closing(FirstContact(endpoint_of(invite), time.monotonic() + WAIT_S)) as syncer:
-        text, effects = fill_placeholders(shlex.join(command), syncer.terms().protocol.M)
-    os.environ[site.MARKS] = effects.to_text()
+        num_sites = syncer.terms().protocol.M
+        text, how_divided = fill_placeholders(shlex.join(command), num_sites)
+    os.environ[site_env.MARKS] = how_divided.to_text()
     print(f"atoll: this site runs {shlex.join(shlex.split(text))}", file=sys.stderr)
     return shlex.split(text)

@@ -83,7 +83,7 @@ def test_script_only_replaces_a_supervisor_that_has_died(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(start_files, "MAX_DEATHS", 2)
-    monkeypatch.setattr(start_files, "REPLACE_S", 0)
+    monkeypatch.setattr(start_files, "RESTART_PAUSE_S", 0)
     monkeypatch.setenv(parts.CAN_MOVE, can_move)
     part = parts.Part("reef", SiteTable(), atoll=("sh", "-c", f"echo started; {supervisor}"))
     for name, content in files_to_start(part, None).items():

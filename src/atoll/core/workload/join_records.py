@@ -16,7 +16,19 @@ which lasts until the site leaves. Its number is the *incarnation*. The fields a
     skipped_rows    the samples that an earlier run has read of it
 
 A flag is true if its field is present. A *seat* is a site's number in the run, and a *plain loop*
-is a script that runs to its own end. `state.view` still shows the run as it was before the join.
+is a script that runs to its own end. To *lease out* a dataset is to hand its blocks of samples to
+the sites as they need them (`leases.py`).
+
+A join touches these parts of the state. A guest only appears in the first two:
+
+    state.lives     each member's current life
+    state.missing   the sites that are gone, longest first (`absences.py`)
+    state.sites     what is known of each trusted site, across its lives
+    state.seats     which site has which seat
+    state.length    how long the run is
+    state.leases    which blocks are leased out
+
+`state.view` is only read. It still shows the run as it was before the join.
 """
 
 from __future__ import annotations
@@ -40,10 +52,11 @@ def apply_join(state: WorkloadState, fields: Fields, num_sites: int) -> None:
     old = view.roster.members.get(name)
     if old is not None and old.incarnation > int(fields["incarnation"]):
         return  # a newer life of this site has already begun
-    is_new_site = name not in view.processes
-    is_new_process = view.processes.get(name) != fields["process"]
+    last_process_by_site = view.processes
+    is_new_site = name not in last_process_by_site
+    is_new_process = last_process_by_site.get(name) != fields["process"]
     if is_new_process and name in state.sites:
-        state.sites[name].begin_process()
+        state.sites[name].begin_process()  # a new process counts its samples and tokens from 0
     _replace_life(state, name, old, fields)
     if "guest" in fields:  # it gets no seat, and sets no length
         state.sites.pop(name, None)  # the name may have been a trusted site's
@@ -55,7 +68,7 @@ def apply_join(state: WorkloadState, fields: Fields, num_sites: int) -> None:
     if view.phase != ENDED or _has_edited_length(fields):
         seat_records.take_seat(state, name, is_new_process)
     elif is_new_site:
-        state.sites[name].is_too_late = True
+        state.sites[name].is_too_late = True  # it has never had a seat
     if "furthest_row" in fields:  # the site reads a stream, which the seats divide
         state.seats.add_stream_seats(state.sites[name].seat, num_sites, int(fields["furthest_row"]))
     _update_length(state, name, fields)
@@ -74,8 +87,9 @@ def _replace_life(state: WorkloadState, name: str, old: MemberView | None, field
         # Records of Atoll 0.6 have no dataset IDs.
         life.plan = joining.with_dataset(state, name, life.plan, fields["data"])
     if old is not None:
+        # If the site has replaced a missing one, it goes on doing so.
         life.in_place_of = state.life_of(old).in_place_of
-        state.forget(old)
+        state.forget(old)  # this also frees the old life's leases
     state.lives[name] = life
 
 
@@ -86,7 +100,7 @@ def _end_absence(state: WorkloadState, name: str, is_new_site: bool) -> None:
         return
     replaceable = (other for other in state.missing if absences.may_replace(state, name, other))
     replaced = next(replaceable, "")
-    state.lives[name].in_place_of = replaced
+    state.lives[name].in_place_of = replaced  # empty if it replaces none
     state.missing.pop(replaced, None)
 
 
@@ -96,13 +110,15 @@ def _note_trusted_site(state: WorkloadState, num_sites: int, name: str, is_new: 
     if not state.sites:  # the first trusted site decides these
         state.first_training_kind = life.training_kind
         state.outer_momentum = outer_momentum(num_sites)
+    # The evidence that a site's data is unlike the others' (`iid.py`) begins with its first join.
     non_iid_signs = Signs(merged_work_at_join=state.view.merged_length)
     site = state.sites.get(name) or TrustedSite(non_iid_signs=non_iid_signs)
     plan = life.plan or NO_PLAN
-    if life.plan is not None or state.view.phase != ENDED:  # otherwise it only gets the final model
+    only_fetches_final_model = life.plan is None and state.view.phase == ENDED
+    if not only_fetches_final_model:
         site.plan, site.step_size = life.plan, plan.assignment.step_size
         site.dataset_samples = plan.job.data.num_rows
-    remember(state.sites, name, site)
+    remember(state.sites, name, site)  # stores it, and evicts the oldest if there are too many
     if is_new:  # with its data in the model, the others' losses may rise
         for other in state.sites.values():
             other.losses = RecentLosses()
@@ -112,13 +128,13 @@ def _update_length(state: WorkloadState, name: str, fields: Fields) -> None:
     """Update the run's length from a trusted site's `incarnation` record."""
     plan, planned_before = state.lives[name].plan, state.length.work_in_configs
     state.length.apply_join(name, plan, fields["role"], fields["data"], state.view.now_s)
-    if plan is None or not plan.assignment.ends_itself:  # the run stops this site's training
-        return
-    # The user has lengthened a plain loop, and started it again. It runs from its first step, so
-    # forget what the seats have done.
+    if plan is None or not plan.assignment.ends_itself:
+        return  # the rest is only for a plain loop whose own end the run waits for
     is_longer = state.length.work_in_configs > planned_before and _has_edited_length(fields)
     is_alone = not any(other.connected for other in seat_records.other_trusted_sites(state, name))
     if is_longer and is_alone:
+        # The user has lengthened a plain loop, and started it again. It runs from its first step,
+        # so forget what the seats have done.
         state.loops = Loops()
         state.seats.taken = {state.sites[name].seat: Seat(name, plan)}
 

@@ -25,9 +25,14 @@ with the setting `data` or with commands that name different data. With three ep
 The run stops a trainer when the length is trained. A *plain loop* ends by itself instead, and its
 length is only a guess until then (`loops.py`).
 
-The length's unit is tokens if the run file says so, and otherwise samples. If the first site
-doesn't say how many samples a step has, every step counts as 1. The unit never changes, because the
-log has amounts in it. Users are shown steps of the largest founder's config (`in_config_steps`).
+*Work* is an amount of training, in the length's unit. That is tokens if the run file says so, and
+otherwise samples. If the first site doesn't say how many samples a step has, every step counts
+as 1. The unit never changes, because the log has amounts in it. Users are shown steps of the
+largest founder's config (`in_config_steps`).
+
+A site's `Plan` has its `job`, which is what its config says, and its `assignment`, which is how the
+site runs that job. They differ if Atoll has divided the batch. With a `division` of 4, a job of 40
+steps of 32 samples becomes an assignment of 160 steps of 8 samples.
 """
 
 from __future__ import annotations
@@ -82,6 +87,10 @@ class Length:
     #     skipped      trained before this run began                         400
     #     extra_work   added for late non-IID data                            50
     #     total        what this run trains                                  650
+    #
+    # `run.budget` is the run file's length, or 0. If the run continues an earlier run's model,
+    # `run.done_before` says how far that had come, from 0 to 1. `run.share_skipped` is the same,
+    # except that it is 0 after a complete run: then this run has its whole length.
 
     @property
     def has_several_datasets(self) -> bool:
@@ -116,6 +125,8 @@ class Length:
         given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.config_step_size)
         return given or self.work_in_configs
 
+    # ------------------------------------------------------------ the work in steps
+
     @property
     def largest_step_work(self) -> int:
         """The work in the largest step of a founder."""
@@ -130,6 +141,25 @@ class Length:
     def step_work_of(self, plan: Plan | None) -> int:
         """The work in one step of a site with this plan, if it has whole batches."""
         return self.step_work(plan.assignment.step_size if plan else 0)
+
+    def _work_in_plan(self, plan: Plan) -> int:
+        """The length that one plan asks for."""
+        return plan.assignment.steps * self.step_work_of(plan)
+
+    def in_config_steps(self, amount: int, run: RunSettings) -> int:
+        """An amount of work as users see it: in tokens, or in steps of the largest config."""
+        return amount if run.unit == "tokens" else round(amount / self.config_step_size)
+
+    # ------------------------------------------------------------ several datasets
+
+    def data_rule_in_force(self, setting: str) -> DataRule:
+        """The data rule in force with this value of the setting `data`.
+
+        "auto" keeps the earlier rule, so that removing the setting doesn't shorten the run.
+        """
+        if setting == "own":
+            return "own"
+        return "same" if setting == "same" else self.data_rule
 
     def dataset_key(self, plan: Plan) -> str:
         """A plan's key in `work_by_dataset`. Epochs only add up over declared datasets."""
@@ -146,18 +176,16 @@ class Length:
         if run.done_before:  # an earlier run has done the same fraction of every dataset
             return {key: (1 - run.share_skipped) * due for key, due in self.work_by_dataset.items()}
         # A checkpoint has only trained on the dataset of the site that loaded it.
-        is_loaded = self.checkpoint_plan in self.plans.values()
-        skipped = (
-            {self.dataset_key(self.checkpoint_plan): self.work_in_checkpoint} if is_loaded else {}
-        )
+        skipped = {}
+        if self.checkpoint_plan in self.plans.values():  # that site's plan is part of the length
+            skipped[self.dataset_key(self.checkpoint_plan)] = self.work_in_checkpoint
         return {key: due - skipped.get(key, 0) for key, due in self.work_by_dataset.items()}
 
-    def in_config_steps(self, amount: int, run: RunSettings) -> int:
-        """An amount of work as users see it: in tokens, or in steps of the largest config."""
-        return amount if run.unit == "tokens" else round(amount / self.config_step_size)
-
     def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
-        """Whether the run may grow for this site's share: as a founder, or with declared data."""
+        """Whether the run may be lengthened (`extra_work`) so that this site's data catches up.
+
+        It may if the site is a founder, or if the user has declared that the sites' data differs.
+        """
         if name in self.founders or self.data_rule_in_force(run.data_rule) == "own":
             return True
         # Commands declare it too, if some command names other data than this site's does.
@@ -172,14 +200,14 @@ class Length:
         self.data_rule = self.data_rule_in_force(data)
         if role == FOLLOWS:
             if self.data_rule != old_rule:
-                self.recount()
+                self.recompute()
             return
         plan = plan or Plan()
         self.plans[name] = self._with_old_step_size(name, plan) if role == EDITS else plan
         if role == FOUNDS:
             self._add_founder(name, plan, now_s)
         else:
-            self.recount()
+            self.recompute()
 
     def _add_founder(self, name: str, plan: Plan, now_s: float) -> None:
         """Let a founder, whose plan is already in `plans`, set the step sizes and the length."""
@@ -192,32 +220,22 @@ class Length:
             self.step_size = max(each.step_size for each in assignments) or self.step_size
             undivided = (each.step_size * each.division for each in assignments)
             self.config_step_size = max(1, self.step_size, *undivided)
-        self.recount()
+        self.recompute()
         # `work_in_checkpoint` depends on the length, which may just have changed.
-        self.begin_with(plan if is_first else self.checkpoint_plan)
+        self.set_checkpoint_plan(plan if is_first else self.checkpoint_plan)
 
-    def begin_with(self, plan: Plan) -> None:
+    def set_checkpoint_plan(self, plan: Plan) -> None:
         """Note that the run begins with the weights and checkpoint of a site with this plan."""
         fraction_done = min(1.0, plan.job.steps_done / max(1, plan.job.total_steps))
         # A checkpoint has seen nothing of the other sites' own data.
-        whole = self._amount_of(plan) if self.has_several_datasets else self.work_in_configs
+        whole = self._work_in_plan(plan) if self.has_several_datasets else self.work_in_configs
         self.checkpoint_plan, self.work_in_checkpoint = plan, round(fraction_done * whole)
 
-    def _amount_of(self, plan: Plan) -> int:
-        """The length that one plan asks for."""
-        return plan.assignment.steps * self.step_work_of(plan)
-
-    def data_rule_in_force(self, rule: str) -> DataRule:
-        """The data rule in force with this setting.
-
-        "auto" keeps the earlier rule, so that removing the setting doesn't shorten the run.
-        """
-        if rule == "own":
-            return "own"
-        return "same" if rule == "same" else self.data_rule
-
     def _with_old_step_size(self, name: str, plan: Plan) -> Plan:
-        """An edited plan with its old step size, so that only its number of steps changes."""
+        """An edited plan with its old step size, so that only its number of steps changes.
+
+        A site whose config goes from 40 to 80 steps asks for twice as much, whatever its new batch.
+        """
         if plan.job.epochs or plan.job.ends_itself:  # only a trainer's length in steps is adjusted
             return plan
         if name in self.plans:
@@ -227,19 +245,20 @@ class Length:
         # With a batch that is divided by 4, one step of the config is 4 steps at the site.
         return replace(plan, assignment=replace(old, steps=plan.job.steps * old.division))
 
-    def recount(self) -> None:
+    def recompute(self) -> None:
         """Compute the length from `plans`. Plain loops only count if no trainer gives one."""
-        loops = {name: plan for name, plan in self.plans.items() if plan.job.ends_itself}
-        trainers = {
-            name: plan
-            for name, plan in self.plans.items()
-            if plan.assignment.steps and name not in loops
-        }
+        loops: list[Plan] = []
+        trainers: list[Plan] = []
+        for plan in self.plans.values():
+            if plan.job.ends_itself:
+                loops.append(plan)
+            elif plan.assignment.steps:  # otherwise it states no length
+                trainers.append(plan)
         self.is_from_plain_loops = bool(loops) and not trainers
         longest_fixed = 0  # the longest of the lengths that the configs give in steps, not epochs
         by_dataset: dict[str, int] = {}
-        for plan in (trainers or loops).values():
-            amount = self._amount_of(plan)
+        for plan in trainers or loops:
+            amount = self._work_in_plan(plan)
             if plan.job.epochs:
                 key = self.dataset_key(plan)
                 by_dataset[key] = max(amount, by_dataset.get(key, 0))

@@ -121,7 +121,7 @@ def _enter_phase(state: WorkloadState, fields: Fields) -> None:
         state.length.founded_s = state.view.now_s  # the wait for the first sites counts from here
         if initialiser := state.sites.get(fields.get("initialiser", "")):
             # If that site has loaded a checkpoint, its plan says how much is trained already.
-            state.length.begin_with(initialiser.plan or NO_PLAN)
+            state.length.set_checkpoint_plan(initialiser.plan or NO_PLAN)
     if old != INITIAL and new in (INITIAL, TRAINING):
         # The run goes on, for example after a suspension, so it is no longer paused or idle.
         state.merging_paused_since_s = state.idle_since_s = NEVER

@@ -36,7 +36,7 @@ SECRETS = "secrets.sh"
 WORK = "work.tgz"
 MAX_DEATHS = 10
 """How often in a row a supervisor may die, as when memory or the disk is full."""
-REPLACE_S = 3
+RESTART_PAUSE_S = 3
 """After a supervisor's n-th death, `start.sh` waits this many seconds times n * n before it starts
 another. That makes a quarter of an hour in all.
 """
@@ -61,19 +61,19 @@ def files_to_start(part: Part, work: bytes | None) -> dict[str, bytes]:
 
 def script_of(part: Part) -> str:
     """The text of a part's `start.sh`. `launcher/scripts/start.sh` explains the variables."""
-    table = part.table
-    has_command = bool(table.command) and not part.is_syncer
+    settings = part.table  # the part's table in the run file
+    has_command = bool(settings.command) and not part.is_syncer
     # The run's version is only demanded of a plain `atoll` on the PATH, not of a custom command.
     required_version = __version__ if part.atoll == ("atoll",) else ""
-    copy = _copy_variables(part.brought)
+    copy = _copy_variables(uploaded=part.brought)
     return scripts.program(
         "start.sh",
         [f'# This is "{part.name}" of the run "{part.run}".'],
         atoll_name=part.name,
-        atoll_num_nodes=table.nodes,
+        atoll_num_nodes=settings.nodes,
         atoll_environment=[f"{name}={value}" for name, value in _environment_of(part).items()],
-        atoll_setup=table.setup.strip(),
-        atoll_program=shlex.split(table.command)[0] if has_command else "",
+        atoll_setup=settings.setup.strip(),
+        atoll_program=shlex.split(settings.command)[0] if has_command else "",
         atoll_command=list(part.atoll),
         atoll_version=required_version,
         atoll_copy=copy.folder,
@@ -81,7 +81,7 @@ def script_of(part: Part) -> str:
         atoll_trainer=copy.trainer_program,
         atoll_bring_options=copy.bring_options,
         atoll_max_deaths=MAX_DEATHS,
-        atoll_pause_s=REPLACE_S,
+        atoll_pause_s=RESTART_PAUSE_S,
     )
 
 
@@ -99,34 +99,34 @@ class _CopyVariables(NamedTuple):
     """
 
 
-def _copy_variables(copy: AtollCopy | None) -> _CopyVariables:
+def _copy_variables(uploaded: AtollCopy | None) -> _CopyVariables:
     """The variables for this copy of Atoll. They are all empty if no copy is uploaded."""
-    if copy is None:
+    if uploaded is None:
         return _CopyVariables(folder="", python=[], trainer_program="", bring_options=[])
-    trainer = list(copy.trainer)  # empty if nothing trains on this machine
-    # It is either a command that ends in a Python, like `uv run python`, or a program's name.
+    trainer = list(uploaded.trainer)  # empty if nothing trains on this machine
+    # It comes from `python_command_of`: either words like `uv run python`, or a program's name.
     is_python_known = bool(trainer and _PYTHON.fullmatch(trainer[-1]))
     return _CopyVariables(
-        folder=f"{PACKAGES}/{copy.digest}",
+        folder=f"{PACKAGES}/{uploaded.digest}",
         python=trainer if is_python_known else [],
         trainer_program=trainer[0] if trainer else "",
-        bring_options=["trainer" if trainer else "alone", *copy.requirements],
+        bring_options=["trainer" if trainer else "alone", *uploaded.requirements],
     )
 
 
 def _environment_of(part: Part) -> dict[str, str]:
     """The environment variables that are the same on all of a part's nodes, except its secrets."""
-    table = part.table
+    settings = part.table
     port = str(part.master_port)
     # UNDER_UP tells Atoll in the command's processes that `atoll up` has started them.
-    env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **table.env}
-    if table.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
-        env["NNODES"] = env["PET_NNODES"] = str(table.nodes)
+    env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **settings.env}
+    if settings.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
+        env["NNODES"] = env["PET_NNODES"] = str(settings.nodes)
         env["MASTER_PORT"] = env["PET_MASTER_PORT"] = port
     elif not part.is_syncer:  # the default port may be taken by another site on this machine
         env["PET_MASTER_PORT"] = port
-    if table.num_gpus and not part.is_syncer:
-        env["PET_NPROC_PER_NODE"] = str(table.num_gpus)
+    if settings.num_gpus and not part.is_syncer:
+        env["PET_NPROC_PER_NODE"] = str(settings.num_gpus)
     return env
 
 

@@ -9,8 +9,8 @@ commands. The syncer answers with *replies*. Each invite has a folder, and each 
     up/  (`UPLOADS`)   tiles (pieces of a learner's update), which the mergers read
 
 This module lists `in/` twice a second, reads each process's newest letter, and deletes all of its
-letters. A `LetterSender` for each process (`mailbox_sender.py`) acts on that letter, and writes the
-replies. This module also deletes files that nobody will read.
+letters. A `MailboxClient` for each process (`mailbox_sender.py`) acts on that letter, and writes
+the replies. This module also deletes files that nobody will read.
 
 **A bad file hurts only its writer.** A guest (an untrusted learner) can put anything into its
 folder, even after its invite was revoked. So each folder has its own small share of the listing,
@@ -45,7 +45,7 @@ from atoll.common.store.listing import PAGE, by_folder
 from atoll.deleting import delete_stored
 from atoll.syncer.api.commands import Command
 from atoll.syncer.api.mailbox_context import SMALL_BYTES, MailboxContext
-from atoll.syncer.api.mailbox_sender import LetterSender
+from atoll.syncer.api.mailbox_sender import MailboxClient
 from atoll.syncer.api.reception import Reception
 
 SWEEP_S = 60.0
@@ -71,7 +71,7 @@ class SyncerMailbox:
         commands: Sequence[Command],
         on_fatal: Callable[[Exception], None],
     ) -> None:
-        self.senders: dict[Postbox, LetterSender] = {}
+        self.senders: dict[Postbox, MailboxClient] = {}
         """The processes that are writing to us. Each sender adds and removes itself."""
         self._context = MailboxContext(reception, commands, MAX_THREADS)
         self._store = self._context.store
@@ -153,7 +153,7 @@ class SyncerMailbox:
             pass_, letter = verified
             sender = self.senders.get(postbox)
             if sender is None:
-                sender = LetterSender(self._context, self.senders, postbox, pass_)
+                sender = MailboxClient(self._context, self.senders, postbox, pass_)
             await sender.take(number, letter)
             if is_large:  # its commands keep it in memory, so hold the lock until they are done
                 await sender.commands_done()

@@ -1,6 +1,6 @@
 """Writes the syncer's numbered replies to one client process, as files in a bucket.
 
-`LetterSender` (`mailbox_sender.py`) queues what the next reply says, and decides when to write it.
+`MailboxClient` (`mailbox_sender.py`) queues what the next reply says, and decides when to write it.
 The process reads replies in order, so a gap in their numbers would stall it. Its own files, the
 *letters*, say how far it has read. For example, with `_last_deleted` 2, `_last_read` 4 and
 `_last_written` 6:
@@ -67,6 +67,10 @@ class ReplyWriter:
     def queue_answer(self, answer: Answered) -> None:
         """Add a command's result to the unsent ones."""
         self._answers[answer.number] = answer
+        self.has_news.set()
+
+    def request_reply(self) -> None:
+        """Have a reply written now, even if nothing is queued."""
         self.has_news.set()
 
     def keep_only_answers_to(self, commands: Container[int]) -> None:

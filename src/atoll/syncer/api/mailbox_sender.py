@@ -65,31 +65,33 @@ class _LetterLink(Link):
         """Close the link, and tell `Reception` that it has ended."""
         if not self.is_closed:
             self.why = reason  # this makes `is_closed` true
-            self._reception.driver.context.control.ask(self._reception.link_ended, self, reason)
+            control_thread = self._reception.driver.context.control
+            control_thread.ask(self._reception.link_ended, self, reason)  # doesn't wait
 
 
 def _lacks_ticket(asked: Asked) -> bool:
-    """Whether this is an operator's command, such as `stop`, that has no ticket yet. The *ticket*
-    is a random token from the syncer's replies, which keeps such commands from being replayed.
-    Without one, the command isn't started: the process gets a reply, and then asks again.
+    """Whether this is an *order* (an operator's command, such as `stop`) that has no ticket yet.
+
+    The *ticket* is a random token from the syncer's replies, which keeps orders from being
+    replayed. Without one, the order isn't started: the process gets a reply, and then asks again.
     """
     return is_order(asked.path) and not asked.ticket
 
 
-class LetterSender:
-    """The state for one process that writes letters: its running commands, and its next reply.
+class MailboxClient:
+    """The syncer's state for one *sender* of letters: its running commands, and its next reply.
 
     It starts its own task for the replies, and is listed in `senders` until `abort` is called.
     `pass_` is the access credential with which its letters are signed.
 
-    `check_pass` charges a guest's rate limit (`Allowance`) for each request. That limit counts the
+    `_check_pass` charges a guest's rate limit (`Allowance`) for each request. That limit counts the
     sender as a connection, so it has `is_closing` and `abort` like an asyncio transport.
     """
 
     def __init__(
         self,
         mailbox: MailboxContext,
-        senders: dict[Postbox, LetterSender],
+        senders: dict[Postbox, MailboxClient],
         postbox: Postbox,
         pass_: Pass,
     ) -> None:
@@ -102,8 +104,8 @@ class LetterSender:
         """Sent in every reply. An operator's command has to quote it (see `_lacks_ticket`)."""
         self._link: _LetterLink | None = None
         """Stands in for a control connection. None until the first control message."""
-        self._last_letter_s = time.monotonic()
-        self._last_letter = -1
+        self._last_letter_at_s = time.monotonic()
+        self._last_letter_number = -1
         """The number of the newest letter; -1 before the first."""
         self._started_commands: set[int] = set()
         """The numbers of the commands in the newest letter that are running or have been
@@ -130,29 +132,39 @@ class LetterSender:
 
     async def take(self, number: int, letter: Letter) -> None:
         """Do what a letter asks for, unless an earlier letter asked for it already."""
-        if number <= self._last_letter:
+        if number <= self._last_letter_number:
             return
-        is_first = self._last_letter < 0
-        self._last_letter = number
-        self._last_letter_s = time.monotonic()
-        self._replies.mark_read(letter.heard)
-        if not letter.frame and not letter.is_last:
+        is_first = self._last_letter_number < 0
+        self._last_letter_number = number
+        self._last_letter_at_s = time.monotonic()
+        self._replies.mark_read(letter.heard)  # the number of the last reply that it has read
+        is_disconnecting = letter.is_last
+        if not letter.frame and not is_disconnecting:
+            # Once a process's control link is in use, every letter has a control message. So this
+            # process is connecting or waiting for answers, perhaps in a reply that got lost.
             self._replies.suspect_lost_reply()
             if not letter.asked or any(map(_lacks_ticket, letter.asked)):
                 # No command's answer will trigger a reply, so write one anyway.
-                self._replies.has_news.set()
+                self._replies.request_reply()
         self._start_commands(letter)
         try:
             if letter.frame:
                 await self._pass_on_control_message(letter)
             elif is_first and not letter.asked:
                 # Even an empty letter costs us a sender, so charge it like a new connection.
-                await self._checks.check_pass(self.pass_, self._postbox.learner, self, COSTLY_S)
+                await self._check_pass(price_s=COSTLY_S)
         except Refusal as error:
             result = self._checks.refused(error)
-            self._replies.queue_refusal(Answered(0, result.status, result.body))
-        if letter.is_last:
+            # A refusal belongs to no command, so its number is unused.
+            self._replies.queue_refusal(Answered(number=0, status=result.status, body=result.body))
+        if is_disconnecting:
             self.abort("the connection was closed")
+
+    async def _check_pass(self, price_s: float) -> None:
+        """Raise Refusal if the pass was revoked. Charge `price_s` to a guest's rate limit, and wait
+        if the guest is over it.
+        """
+        await self._checks.check_pass(self.pass_, self._postbox.learner, self, price_s)
 
     def _start_commands(self, letter: Letter) -> None:
         """Start the letter's new commands, and forget those that it no longer lists."""
@@ -174,9 +186,10 @@ class LetterSender:
         reception = self._mailbox.reception
         allowance = self._checks.allowance(self.pass_)
         if self._link is None or self._link.is_closed:
-            await self._checks.check_pass(self.pass_, self._postbox.learner, self, COSTLY_S)
+            # Check it like the HTTP request that opens a control WebSocket.
+            await self._check_pass(price_s=COSTLY_S)
             self._checks.check_request(
-                self.pass_, "GET", f"{ROOT}/{CONTROL}", {}, str(letter.protocol)
+                self.pass_, "GET", f"{ROOT}/{CONTROL}", match={}, protocol=str(letter.protocol)
             )
             reception.driver.open_run()  # raises Refusal if no site has sent the layout yet
             if self.is_closing():  # it was forgotten during the check of its pass
@@ -206,9 +219,9 @@ class LetterSender:
     async def _run_command(self, asked: Asked, protocol: int) -> Result:
         """Apply the same checks as to an HTTP request, and run the command."""
         path, _, query = asked.path.partition("?")
-        command, match = self._mailbox.command_for(asked.method, path)
-        await self._checks.check_pass(self.pass_, self._postbox.learner, self, price_of(match))
-        self._checks.check_request(self.pass_, asked.method, path, match, str(protocol))
+        command, path_parameters = self._mailbox.command_for(asked.method, path)
+        await self._check_pass(price_s=price_of(path_parameters))
+        self._checks.check_request(self.pass_, asked.method, path, path_parameters, str(protocol))
         if command is None:
             raise Refusal(404, "unknown_path", f"there is no {asked.method} {path[:99]!r}")
         if is_order(path) and asked.ticket != self._ticket:
@@ -225,7 +238,7 @@ class LetterSender:
             pass_=self.pass_,
             learner=self._postbox.learner,
             path=path,
-            match=match,
+            match=path_parameters,
             query=dict(parse_qsl(query)),
             num_bytes=len(asked.body),
             receive=receive,
@@ -247,7 +260,7 @@ class LetterSender:
         """Write a reply whenever there is something to say, or as a heartbeat, until the process
         goes silent. Then forget the process.
         """
-        while self._command_tasks or time.monotonic() < self._last_letter_s + SILENT_S:
+        while self._command_tasks or time.monotonic() < self._last_letter_at_s + SILENT_S:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ALIVE_S):
                     await self._replies.has_news.wait()
@@ -256,5 +269,5 @@ class LetterSender:
                 with self._mailbox.logging_store_errors("write to the sites"):
                     if await self._replies.write():
                         continue
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_S)  # the store has failed, or too many replies are unread
         self.abort()

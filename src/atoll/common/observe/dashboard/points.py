@@ -3,10 +3,14 @@
 A point has the losses and other metrics of the *learners* (the sites' training processes), and
 running totals such as the bytes transferred. Two of those give the *goodput*: the time that the
 learners have spent on steps that were merged, out of all their time since the run's first step.
+That is `Point.merged_s / Point.asked_s`.
+
+In a status, a learner's "figures" are the latest metrics that its training loop has reported.
 """
 
 from __future__ import annotations
 
+from collections.abc import Container
 from statistics import median
 from typing import NamedTuple
 
@@ -37,6 +41,7 @@ class _Totals(NamedTuple):
 
     merged_tokens: int
     learners_merged: int
+    """How many learners were in a merge, out of `learners_live`. Both are sums over all rounds."""
     learners_live: int
     bytes_in: int
     bytes_out: int
@@ -47,6 +52,7 @@ class PointMaker:
 
     def __init__(self, past: Past) -> None:
         self.past = past
+        """The dashboard's history, which this class only reads."""
         self._totals: _Totals | None = None
         """The running totals in the previous status, to compute how much each has grown."""
         self._seconds_per_token = 0.0
@@ -58,22 +64,24 @@ class PointMaker:
         `held_out` is the merged model's latest held-out loss.
         """
         last = self.past.points[-1] if self.past.points else Point(now)
-        learners = status["learners"].values()
+        num_learners = len(status["learners"])
         metrics = _metrics_of_active_learners(status)
         losses = metrics.pop("loss", [])
-        sites = {}
-        if len(learners) <= MAX_CURVES:
+        losses_by_site = {}  # for each site's curves: (training loss, held-out loss)
+        if num_learners <= MAX_CURVES:
             for name, learner in status["learners"].items():
                 reported = learner["figures"] if learner["state"] != AWAY else {}
-                held_out_key = next((key for key in HELD_OUT if key in reported), "")
-                sites[name] = (reported.get("loss"), reported.get(held_out_key))
-                metrics.pop(held_out_key, None)  # it has a chart of its own
+                held_out_name = _name_of_held_out_loss(reported)
+                losses_by_site[name] = (reported.get("loss"), reported.get(held_out_name))
+                metrics.pop(held_out_name, None)  # it has a chart of its own
+        other_medians = {name: median(values) for name, values in sorted(metrics.items())}
         added = self._advance_totals(status)
         self._seconds_per_token = (
             _mean_seconds_per_token(self.past.status, status) or self._seconds_per_token
         )
         elapsed_s = min(LONGEST_GAP_S, now - last.at)
-        available_s = len(learners) * elapsed_s if status["trained"] else 0.0
+        has_training_begun = bool(status["trained"])
+        available_s = num_learners * elapsed_s if has_training_begun else 0.0
         return Point(
             at=now,
             trained=status["trained"],
@@ -88,11 +96,11 @@ class PointMaker:
             learners_live=last.learners_live + added.learners_live,
             bytes_in=last.bytes_in + added.bytes_in,
             bytes_out=last.bytes_out + added.bytes_out,
-            waited_s=status["tally"]["waited_s"],
-            grace_s=status["tally"]["grace_s"],
-            shown={name: median(values) for name, values in sorted(metrics.items())},
+            waited_s=status["tally"]["waited_s"],  # how long rounds waited for slow learners
+            grace_s=status["tally"]["grace_s"],  # how long they were allowed to
+            shown=other_medians,
             steps=status.get("merged_steps", 0),
-            sites=sites,
+            sites=losses_by_site,
         )
 
     def _advance_totals(self, status: Status) -> _Totals:
@@ -108,6 +116,11 @@ class PointMaker:
         before = self._totals or totals._replace(bytes_in=0, bytes_out=0)
         self._totals = totals
         return _Totals(*(max(0, new - old) for old, new in zip(before, totals, strict=True)))
+
+
+def _name_of_held_out_loss(metric_names: Container[str]) -> str:
+    """What this trainer calls its held-out loss, such as "eval_loss"; empty if it reports none."""
+    return next((name for name in HELD_OUT if name in metric_names), "")
 
 
 def _metrics_of_active_learners(status: Status) -> dict[str, list[float]]:
@@ -132,7 +145,10 @@ def _mean_seconds_per_token(before: Status, status: Status) -> float:
 
 
 def thinned(points: list[Point]) -> list[Point]:
-    """Keep the recent points, and up to half of the older ones, evenly spaced."""
+    """Keep the recent points, and up to half of the older ones, evenly spaced.
+
+    Call this when there are more than `MAX_POINTS`.
+    """
     old, recent = points[:-RECENT_POINTS], points[-RECENT_POINTS:]
     # At this distance, (MAX_POINTS - RECENT_POINTS) / 2 points span the time of the old ones.
     apart_s = (old[-1].at - old[0].at) * 2 / (MAX_POINTS - RECENT_POINTS)

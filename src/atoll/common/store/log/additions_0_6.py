@@ -61,7 +61,7 @@ def _update_length(state: WorkloadState, add_dataset: Callable[[str, Plan], Plan
         length.plans[name] = add_dataset(name, old_plan)
         if old_plan == length.checkpoint_plan:  # the run began with this site's checkpoint
             length.checkpoint_plan = length.plans[name]
-    length.recount()
+    length.recompute()
 
 
 def _update_copies(state: WorkloadState, name: str, plan: Plan) -> None:
