@@ -28,8 +28,9 @@ from atoll.core.reasons import ENDED, Reason
 from atoll.core.syncer.core import SyncerCore
 from atoll.syncer import Refusal, allowance, notes
 from atoll.syncer.api.model_handlers import LARGE_BODIES
+from atoll.syncer.global_parameters import GlobalParameters
 from atoll.syncer.notes import LONGEST_LINE, MAX_LINES
-from atoll.syncer.open_run import GlobalParameters, OpenRun
+from atoll.syncer.open_run import OpenRun
 from atoll.syncer.uploads import Uploads
 from syncer.client import (
     LANE,

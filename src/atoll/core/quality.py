@@ -21,7 +21,7 @@ LEAST_GAIN = 90
 MOST_EXCESS_LOSS = 5
 """A good new model's loss is at most this many percent above that of data-parallel training."""
 LAST_ROUND = 1
-"""A run ends with one more round than its steps would have."""
+"""Add this to the rounds that fit into a run's steps to get `Extent.rounds`: one more ends it."""
 TOLERANCE = 0.8
 """A run matches a trial if it has this share of the trial's steps and rounds, because the number
 of rounds varies by a fifth with the timing of the steps."""
@@ -53,6 +53,7 @@ class Extent(NamedTuple):
 
 
 UNKNOWN = Extent()
+"""The extent of a run whose size isn't known yet. It never counts as short."""
 
 
 class Trial(NamedTuple):
@@ -136,7 +137,7 @@ TRIALS = (
 """Printed by `python studies/trials.py`."""
 ROUND_TRIALS = {4: 1.5, 12: 1.7, 48: 4.7}
 """Maps the steps per round to the percent by which a typical new model at eight sites ended above
-data-parallel training's loss. Also from `studies/trials.py`."""
+data-parallel training's loss. `atoll plan` shows it. Also from `studies/trials.py`."""
 
 
 def is_short(run: Extent, trials: Sequence[Trial] = TRIALS) -> bool:
@@ -147,17 +148,18 @@ def is_short(run: Extent, trials: Sequence[Trial] = TRIALS) -> bool:
 
 def outlook(run: Extent, trials: Sequence[Trial] = TRIALS) -> str:
     """What to expect of a short run, and what would help."""
-    trials = _comparable_trials(run, trials)
-    bad = [trial for trial in trials if not trial.is_good]
-    enough = _sufficient_extents(trials)
-    nearest = min(bad or trials, key=lambda trial: run.distance_to(trial.extent))
-    if any(run.has_steps_of(extent) for extent in enough):  # so only rounds are lacking
+    comparable = _comparable_trials(run, trials)
+    bad = [trial for trial in comparable if not trial.is_good]
+    sufficient = _sufficient_extents(comparable)
+    nearest = min(bad or comparable, key=lambda trial: run.distance_to(trial.extent))
+    if any(run.has_steps_of(extent) for extent in sufficient):  # so only rounds are lacking
         fix = "More steps would help, or faster links and more cores for the syncer"
         return f"this run's sites merge seldom. {nearest}. {fix}"
     goal = f"within {MOST_EXCESS_LOSS}%" if run.is_new_model else f"above {LEAST_GAIN}%"
     longer = ""
-    if enough and bad:  # after a bad result, also quote the shortest run that was good
-        longer = f". With {min(enough).steps:,} steps, they stayed {goal}"
+    if sufficient and bad:  # after a bad result, also quote the shortest run that was good
+        fewest_steps = min(extent.steps for extent in sufficient)
+        longer = f". With {fewest_steps:,} steps, they stayed {goal}"
     fix = "More steps or fewer sites would help"
     return f"this run is short for {run.num_sites} sites. {nearest}{longer}. {fix}"
 
@@ -179,5 +181,7 @@ def _comparable_trials(run: Extent, trials: Sequence[Trial]) -> list[Trial]:
     site_counts = [trial.extent.num_sites for trial in alike]
     if run.num_sites < 2 or not site_counts:
         return []
-    chosen = min((M for M in site_counts if run.num_sites <= M), default=max(site_counts))
+    chosen = min(
+        (count for count in site_counts if count >= run.num_sites), default=max(site_counts)
+    )
     return [trial for trial in alike if trial.extent.num_sites == chosen]

@@ -54,6 +54,7 @@ class DemoFile:
     """The settings of the run, of its trainer, and of this machine."""
 
     syncer: SyncerSettings
+    """The tables that any run file has, such as [run] and [protocol]."""
     train: TrainSettings
     local: LocalSettings
 
@@ -70,28 +71,32 @@ class DemoFile:
         from atoll.demo.trainer.data import load_sources  # deferred, because it imports torch
 
         train, run = self.train, self.syncer.run
-        if run.dataset_items or run.distribution == "non-iid":
+        if run.dataset_items:  # the file has set up leases itself
+            return self.syncer
+        if run.distribution == "non-iid":  # each site has its own data, so none is divided
             return self.syncer
         num_items = len(load_sources(train.data, train.model.context).train)
-        usual = lease_size(num_items, train.batch_size, self.syncer.protocol.M)
-        lease_items = run.lease_items or usual
+        default_lease_items = lease_size(num_items, train.batch_size, self.syncer.protocol.M)
+        lease_items = run.lease_items or default_lease_items
         return self.syncer.with_table("run", dataset_items=num_items, lease_items=lease_items)
 
     def sites(self, folder: RunFolder) -> SitesFile:
         """The launcher's description of this run: one local site per learner, in `folder`."""
-        own = RunFolder(folder.root.absolute())
-        command = [sys.executable, "-P", "-m", "atoll", "learner", *words_of(table_of(self.train))]
-        command += ["--min-step-s", str(self.local.min_step_s), "--tapes", str(own.tapes)]
+        folder = RunFolder(folder.root.absolute())
+        train_arguments = words_of(table_of(self.train))  # one KEY=VALUE for each setting
+        command = [sys.executable, "-P", "-m", "atoll", "learner", *train_arguments]
+        command += ["--min-step-s", str(self.local.min_step_s), "--tapes", str(folder.tapes)]
         sites = [
             {
                 "name": name,
                 "on": HERE,
-                "command": shlex.join([*command, "--metrics", str(own.metrics(name))]),
+                "command": shlex.join([*command, "--metrics", str(folder.metrics(name))]),
                 "env": {"OMP_NUM_THREADS": "1"},
             }
             for name in self.names
         ]
-        return sites_in({**to_plain(self.with_leases()), "site": sites})
+        run_file_tables = {**to_plain(self.with_leases()), "site": sites}
+        return sites_in(run_file_tables)
 
 
 def read_demo_file(path: Path) -> DemoFile:
@@ -106,11 +111,12 @@ def parse_demo(plain: Mapping[str, Any]) -> DemoFile:
     for key, table in tables.items():
         if not isinstance(table, Mapping):
             raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
-    train, local, protocol = tables.values()
-    machine = from_table(LocalSettings, local, "local")
-    syncer = parse({**rest, "protocol": {"M": machine.learners, **protocol}})
+    local = from_table(LocalSettings, tables["local"], "local")
+    # What remains is an ordinary run file, in which M defaults to the number of learners.
+    syncer = parse({**rest, "protocol": {"M": local.learners, **tables["protocol"]}})
     if not syncer.run.budget:
         raise SettingsError(f"the built-in trainer needs {' or '.join(BUDGET_KEYS)} in [run]")
-    built = from_table(TrainSettings, {"seed": syncer.seed, **train})
-    optimizer = built.optimizer.shared_by(syncer.protocol.M)
-    return DemoFile(syncer, replace(built, optimizer=optimizer), machine)
+    train = from_table(TrainSettings, {"seed": syncer.seed, **tables["train"]})
+    # Each learner sees only part of the tokens, so this raises its optimizer's beta2.
+    optimizer = train.optimizer.shared_by(num_learners=syncer.protocol.M)
+    return DemoFile(syncer, replace(train, optimizer=optimizer), local)

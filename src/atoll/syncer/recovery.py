@@ -26,7 +26,8 @@ from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
 from atoll.syncer.context import Context
 from atoll.syncer.fixed_settings import check_fixed_settings
-from atoll.syncer.open_run import GlobalParameters, OpenRun
+from atoll.syncer.global_parameters import GlobalParameters
+from atoll.syncer.open_run import OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.settings import Codec
@@ -74,9 +75,9 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     run = _open(context, core, parameters)
     for fact in facts:
         if isinstance(fact, Decided):
-            run.handle(ev.RecordRecovered(fact.number, fact.kind, fact.fields))
+            run.replay(ev.RecordRecovered(fact.number, fact.kind, fact.fields))
         elif isinstance(fact, NewVersion):
-            run.handle(ev.MergeRecovered(fact.merge, fact.stored.digest))
+            run.replay(ev.MergeRecovered(fact.merge, fact.stored.digest))
     return run
 
 

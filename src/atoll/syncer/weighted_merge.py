@@ -15,10 +15,10 @@ from dataclasses import replace
 
 from atoll.common.store.log.chain import INCREMENT, Stored
 from atoll.core import effects as fx
+from atoll.syncer.global_parameters import GlobalParameters
 from atoll.syncer.log_thread import LogThread
 from atoll.syncer.merger.orders import MergeOrder, UploadTerm
 from atoll.syncer.merger.pool import MergerPool
-from atoll.syncer.open_run import GlobalParameters
 from atoll.tensors.settings import codec_of
 from atoll.tensors.tiles import SAMPLES
 from atoll.tensors.trust import judge

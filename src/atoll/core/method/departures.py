@@ -185,6 +185,13 @@ class Departures:
         # `life_ends` is a heap, with the earliest timeout first.
         heapq.heappush(self.state.life_ends, (end_s, member.incarnation, member.name))
 
+    def next_deadline_s(self) -> float:
+        """When `check_timeouts` may next give up on a learner that is away or has left."""
+        if not self.state.life_ends:
+            return ev.NEVER
+        end_s, _incarnation, _name = self.state.life_ends[0]
+        return end_s
+
     def check_timeouts(self) -> None:
         """End the lives of learners that were away for `max_away_s`, and free the data of those
         that have left.

@@ -33,7 +33,7 @@ from atoll.core.method.measurements import is_being_measured, links_of
 from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
 from atoll.core.method.sync_interval import interval_for
-from atoll.core.method.timing import AWAITED_S, quorum_step_s
+from atoll.core.method.timing import WAIT_FOR_SITES_S, quorum_step_s
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.troubles import TOO_SLOW, UNSENT
@@ -114,8 +114,8 @@ def _sites_to_pause_for(
     """The sites whose links must be measured before the next call (case 2 in the module docstring).
 
     The pause has two limits, both counted from when the newest site joined (`new_site_s`). For a
-    short run, it is the time that the whole run would take. The other is the fixed `AWAITED_S`,
-    which `timing.py` applies.
+    short run, it is the time that the whole run would take. The other is the fixed
+    `WAIT_FOR_SITES_S`, which `timing.py` applies.
     """
     run_duration_s = timing.run_steps * timing.step_s
     may_pause = state.now_s < state.new_site_s + run_duration_s
@@ -131,7 +131,7 @@ def _is_call_delayed(state: MethodState) -> bool:
 
 def _has_site_joined_recently(state: MethodState) -> bool:
     """Whether a site joined so recently that the run still expects more sites and measurements."""
-    return state.now_s < state.new_site_s + AWAITED_S
+    return state.now_s < state.new_site_s + WAIT_FOR_SITES_S
 
 
 def are_calls_paused(state: MethodState) -> bool:

@@ -8,6 +8,7 @@ learner downloads and *installs* the new version. `rounds.py` gets these values 
     call gap       the least time between calls of any two fragments          `next_call_s`
     tau            the steps from a call to the install                       `_tau`
     grace          how long a round waits for more learners after its quorum  `new_round`
+    longest grace  how long it waits for a quorum once K sites have answered  `new_round`
     deadline       when a round gives up on learners that hang                `new_round`
 
 **A round waits for every site that keeps up**, meaning that its pseudo-gradient usually arrives
@@ -38,7 +39,7 @@ from atoll.core.method.roster import Member
 from atoll.core.method.state import MethodState
 from atoll.core.settings import ProtocolSettings
 
-AWAITED_S = 600.0
+WAIT_FOR_SITES_S = 600.0
 """For this long after a new site has joined, the run expects more sites, and may pause its calls to
 measure a link.
 """
@@ -66,10 +67,14 @@ def next_call_s(state: MethodState, settings: ProtocolSettings) -> float:
     """
     if not state.schedule.num_calls:
         return 0.0
-    link_gap_s = state.interval.duration_s / settings.P  # the time to transfer one fragment
-    earliest_s = state.called_s + max(link_gap_s, state.buffer_gap_s)
-    if state.sites_being_measured:  # calls pause for them, but not for ever
-        return max(earliest_s, state.new_site_s + AWAITED_S)
+    # The gap lets the links transfer a fragment. It also lets a site with several processes free a
+    # buffer for the next one, which takes just over a step (`buffer_gap_s`).
+    all_fragments_transfer_s = state.interval.duration_s
+    call_gap_s = max(all_fragments_transfer_s / settings.P, state.buffer_gap_s)
+    earliest_s = state.called_s + call_gap_s
+    if state.sites_being_measured:  # calls pause while links are measured, but not for ever
+        newest_site_joined_at_s = state.new_site_s
+        return max(earliest_s, newest_site_joined_at_s + WAIT_FOR_SITES_S)
     return earliest_s
 
 
@@ -77,12 +82,12 @@ def new_round(state: MethodState, settings: ProtocolSettings, number: int) -> Ro
     """Create a round that begins now, with its tau, grace periods and deadline."""
     live = state.trusted_live()
     step_s = quorum_step_s(state, settings)
-    merge_and_download_s = state.merge_s + median([member.report.fetch_s for member in live])
+    download_s = median([member.report.fetch_s for member in live])
+    merge_and_download_s = state.merge_s + download_s
     tau = settings.tau
     if tau == "auto":
-        tau = _tau(
-            live, step_s, merge_and_download_s, settings.tau_limit_steps(state.interval.steps)
-        )
+        half_interval_steps = settings.tau_limit_steps(needed_steps=state.interval.steps)
+        tau = _tau(live, step_s, merge_and_download_s, limit_steps=half_interval_steps)
     # Just missing a long round is costly: the pseudo-gradient waits for the next one, and often
     # makes the site's next upload useless. So the links get twice the time that they need for a
     # fragment.
@@ -101,7 +106,7 @@ def new_round(state: MethodState, settings: ProtocolSettings, number: int) -> Ro
 
 def _tau(live: list[Member], step_s: float, merge_and_download_s: float, limit_steps: int) -> int:
     """The fewest steps that cover the uploads of all sites that keep up, the merge and the
-    download.
+    download. A site keeps up if its upload arrives within `limit_steps`, which also caps tau.
     """
     # The time from a call to an arrival includes the average wait for the current step to end, half
     # a step. Add another half step for the worst case.
@@ -117,12 +122,15 @@ def _tau(live: list[Member], step_s: float, merge_and_download_s: float, limit_s
 
 def _time_limit_s(live: list[Member], settings: ProtocolSettings) -> float:
     """How long a round may stay open if a site hangs. A round usually closes much earlier."""
-    # The first uploads may have to queue behind the initial weights, so they get H steps.
+    # Until every site's usual time is known, a round gets at least H steps, because the first
+    # uploads may have to queue behind the initial weights.
     fastest_s = min((member.step_s for member in live if member.step_s), default=0.0)
-    first_s = max(settings.first_round_s, settings.H * fastest_s)
+    first_round_limit_s = max(settings.first_round_s, settings.H * fastest_s)
     if not live or not all(member.call_to_arrival_s > 0 for member in live):
-        return first_s
+        return first_round_limit_s
     # Each site is allowed twice its usual time, because links vary, plus one step, because a call
-    # may arrive just after a step has begun. The step time is only a claim, so it is capped.
-    needs_s = [2 * member.call_to_arrival_s + min(member.step_s, first_s) for member in live]
-    return max(settings.min_round_s, *needs_s)
+    # may arrive just after a step has begun. A site may misreport its step time, so cap that.
+    allowed_s = [
+        2 * member.call_to_arrival_s + min(member.step_s, first_round_limit_s) for member in live
+    ]
+    return max(settings.min_round_s, *allowed_s)

@@ -46,7 +46,6 @@ from typing import assert_never
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
-from atoll.core.events import NEVER
 from atoll.core.method.departures import Departures
 from atoll.core.method.interface import Workload
 from atoll.core.method.join_requests import JoinRequests
@@ -122,11 +121,9 @@ class SyncerCore:
     def next_deadline_s(self) -> float:
         """When to send a `Tick`; infinity means never."""
         state = self.state
-        # `life_ends` is a heap of tuples that start with the time to give up on an absent learner.
-        life_end_s = state.life_ends[0][0] if state.life_ends else NEVER
         return min(
             state.roster.next_deadline_s(),
-            life_end_s,
+            self._departures.next_deadline_s(),
             self._rounds.next_deadline_s(),
             state.initialise_at_s,  # when to give up on the sender of the initial weights
             self._workload.next_deadline_s(),
@@ -165,7 +162,7 @@ class SyncerCore:
             case ev.UploadArrived():
                 self._arrived(event)
             case ev.OutOfMemory():
-                self._rounds.make_room()
+                self._rounds.make_room()  # for uploads, by dropping or merging waiting ones
                 self._release_settled()
             case ev.Merged():
                 self._merge_results.merged(event)
@@ -183,13 +180,13 @@ class SyncerCore:
                 self._persisted(event)
             case ev.Restarted():
                 self._restarted(event)
-            case ev.RetireAsked():
+            case ev.RetireAsked():  # the user says that a site won't come back
                 self._departures.retire(event)
-            case ev.Finished():
+            case ev.Finished():  # a site's training loop has ended
                 self._departures.finished(event)
-            case ev.SitesListed():
+            case ev.SitesListed():  # by `atoll up`, which is starting them
                 self._members.on_sites_listed(event)
-            case ev.GaveUp():
+            case ev.GaveUp():  # a site has failed for good
                 self._departures.gave_up(event)
             case ev.StopAsked():
                 self._phases.stop(Stop("stopped", event.why or "somebody stopped it"))
@@ -229,7 +226,7 @@ class SyncerCore:
             self._journal.refuse(pseudo_gradient.id.learner, "foreign", text)
             return
         if member.connected and member.incarnation == pseudo_gradient.id.incarnation:
-            member.heard_s = self.state.now_s
+            member.heard_s = self.state.now_s  # a sign of life, even if the upload is refused
         self._rounds.arrived(pseudo_gradient, event.defect, member)
 
     def _release_settled(self) -> None:
@@ -240,7 +237,7 @@ class SyncerCore:
     def _persisted(self, event: ev.Persisted) -> None:
         """Apply a record that has reached the disk, and announce it."""
         record = self.state.pending.pop(event.number, None)
-        if record is None:  # it was written with `wait=False`, and is already applied
+        if record is None:  # some records are applied at once, without waiting for the disk
             return
         if record.kind == "incarnation":  # a learner joins, and may first have to replace another
             self._members.begin_life(record)
@@ -281,5 +278,5 @@ class SyncerCore:
                 self._journal.note("busy", f"{member.name} is busy")
                 self._rounds.presence_changed(member)
         self._departures.check_timeouts()
-        self._phases.initialisers.tick()
+        self._phases.initialisers.tick()  # give up on a late sender of the initial weights
         self._rounds.tick()

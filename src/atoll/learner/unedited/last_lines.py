@@ -11,8 +11,8 @@ events decides which model the script ends up with, and later events change noth
     the script destroys its process group     `leave`            keep the own model, and warn
     the process exits                         `_at_exit`         keep the own model, and warn
 
-Waiting needs a run that ends when its sites' loops do, and a site with a single process. With
-several processes, often only one evaluates or saves, but all have to leave the run together.
+The second row needs a run that ends when its sites' loops do (`may_wait`), and a site with a single
+process. With several, often only one evaluates or saves, but all have to leave the run together.
 
 If the process exits with the learner still open, these steps happen in order:
 
@@ -48,7 +48,7 @@ from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.unedited.guess.script_loop import ScriptLoop
 
-CUT_OFF = problems.ModelNotSaved(
+SCRIPT_CUT_OFF = problems.ModelNotSaved(
     "the run is over, so the command is ended here, and its last lines don't run"
 )
 NOT_MERGED = problems.ModelNotSaved(
@@ -118,14 +118,14 @@ class LastLines:
         wrap(torch, "save", self._save)
 
     def stepped(self) -> None:
-        """Call this after each step."""
+        """Note that the model has changed since any earlier evaluation."""
         self._has_evaluated = False
 
     def run_has_ended(self) -> NoReturn:
         """Leave the run, and end the script by raising `TrainingOver`."""
         self._is_model_chosen = True
         self._learner.close()
-        log.warning(explain(CUT_OFF, site.audience()))
+        log.warning(explain(SCRIPT_CUT_OFF, site.audience()))
         raise TrainingOver
 
     def leave(self) -> None:
@@ -154,8 +154,8 @@ class LastLines:
         """Called before an evaluation, save or load. If the loop has ended, get the final model."""
         if self._is_model_chosen or _this_thread() != self._training_thread:
             return
-        is_crashing = sys.exception() is not None  # as in a `finally` that saves a checkpoint
-        if self._loop is None or is_crashing or not self._loop.has_ended:
+        is_handling_error = sys.exception() is not None  # as when a `finally` saves a checkpoint
+        if self._loop is None or is_handling_error or not self._loop.has_ended:
             return
         self._is_model_chosen = True  # first, because what follows may trigger the hooks again
         with torch.inference_mode(False):  # the script's evaluation may have turned it on
@@ -164,9 +164,9 @@ class LastLines:
     def _install_final_model(self) -> None:
         """Leave the run, wait for its end, and load its model. Refuse any further training."""
         learner = self._learner
-        has_own_result = learner.were_weights_replaced  # the script has loaded, say, its EMA
+        has_own_result = learner.were_weights_replaced
         learner.close()
-        if has_own_result:
+        if has_own_result:  # the script has loaded other weights, such as its EMA, so keep them
             return
         if self._has_evaluated:
             log.warning(TESTED_EARLY)
@@ -185,15 +185,19 @@ class LastLines:
 
     def _has_crashed_after_loop(self) -> bool:
         """Whether the process is exiting because of an exception in the lines after the loop."""
-        error = getattr(sys, "last_value", None)
-        if self._loop is None or not isinstance(error, Exception):
+        error = getattr(sys, "last_value", None)  # Python stores an uncaught exception there
+        if self._loop is None or not isinstance(error, Exception):  # Ctrl-C doesn't count
             return False
         # Check the whole chain: the error may come from a handler for an error inside the loop.
         return all(map(self._loop.had_ended_at, _exception_chain(error)))
 
     def _finish_despite_crash(self) -> None:
-        """Report that training is done, so that `atoll run` doesn't run the whole loop again."""
-        site.report(self._learner.part_done())
+        """Report that training is done, so that `atoll run` doesn't run the whole loop again.
+
+        If possible, also send the remaining work, wait for the run's end, and report that too.
+        """
+        loop_is_done = self._learner.part_done()
+        site.report(loop_is_done)
         if self._has_several_processes:  # the others may be gone, so the last work can't be sent
             return
         self._learner.close()
@@ -203,8 +207,8 @@ class LastLines:
 
     def _keep_own_model(self) -> None:
         """Stop waiting for the final model. Warn if the script has ended normally without it."""
-        has_crashed = hasattr(sys, "last_value")  # Python stores an uncaught exception there
-        if not (self._is_model_chosen or self._learner.is_closed or has_crashed):
+        has_uncaught_error = hasattr(sys, "last_value")  # anywhere in the script, even Ctrl-C
+        if not (self._is_model_chosen or self._learner.is_closed or has_uncaught_error):
             log.warning(explain(NOT_MERGED, site.audience()))
         self._is_model_chosen = True
 

@@ -56,13 +56,15 @@ class SharedModel:
         self.layout = Layout.from_module(first, settings.protocol.P)
         """How the model is split into P fragments."""
         # As in a real run, the defaults depend on whether the model is new or already trained.
-        trained_tensors = varied_among(tensors_of(first))
+        trained_tensors = varied_among(tensors_of(first))  # the names of those that look trained
         self.model_kind = self._classify_model(trained_tensors)
+        # The kind of training also depends on the optimizers: a GAN, for example, has several.
         training_kind = kind_of_training(self.model_kind, task.optimizers_of(first), plan=None)
         self.merging = choose_merging(settings, self.layout, trained_tensors, training_kind)
         """The merge rule and the outer optimizer that Atoll has chosen."""
         self._mergers = self._make_mergers(merge, outer)
         self._states: dict[int, FragmentState] = {}
+        """Each fragment's newest version (`published`), and what its merger needs for the next."""
         self._previous_values: dict[int, Tensor] = {}
         """Each fragment's values before its last merge."""
         self._uploads: dict[str, Tensor] = {}
@@ -70,27 +72,29 @@ class SharedModel:
 
     def _classify_model(self, trained_tensors: Collection[str]) -> Start:
         """Whether the first model is new, trained, or an adapter on frozen weights."""
-        setting = self._settings.run.start
+        setting = self._settings.run.start  # "new", "pretrained", or "auto" to detect it
         num_frozen = num_values(describe(self._first_model).frozen)
-        kind, _ = start_of(self.layout, trained_tensors, setting, num_frozen)
-        is_pretrained = setting == "auto" and was_loaded_by_name(self._first_model)
-        return "trained" if is_pretrained else kind
+        kind, _evidence = start_of(self.layout, trained_tensors, setting, num_frozen)
+        if setting == "auto" and was_loaded_by_name(self._first_model):
+            return "trained"  # its weights came from a hub, so it doesn't matter how they look
+        return kind
 
     def _make_mergers(
         self, merge: MergeFunction | None, outer: OuterFunction | None
     ) -> list[FragmentMerger]:
         """Create a merger for each fragment."""
-        history = WorkHistory()
+        history = WorkHistory()  # what the checks for bad uploads remember, across all fragments
         settings = self.merging.settings
         fragments = self.layout.fragments
-        if merge or outer:
+        if merge or outer:  # `OwnMerger` runs the user's functions
             numbers = range(len(fragments))
             return [
                 OwnMerger(self.layout, number, settings, history, merge, outer)
                 for number in numbers
             ]
         return [
-            FragmentMerger(each, settings, history, number) for number, each in enumerate(fragments)
+            FragmentMerger(fragment, settings, history, number)
+            for number, fragment in enumerate(fragments)
         ]
 
     def model(self) -> nn.Module:
@@ -124,9 +128,14 @@ class SharedModel:
         self._uploads[str(id)] = values
 
     def merge(self, order: Merge) -> MergeResult:
-        """Merge the uploads that `order.terms` lists with their weights. Raises MergeError."""
+        """Compute a fragment's next version, as the syncer's core has ordered. Raises MergeError.
+
+        `order.terms` lists the uploads to merge, with their weights. `order.coding` says how to
+        compress the new version.
+        """
         steps_per_round = self._settings.protocol.interval_steps(order.version - 1)
-        has_data_shares = bool(order.leads)  # only set if the sites have different datasets
+        # `leads`, how far each site is ahead in its data, is empty unless the data is non-IID.
+        is_non_iid = bool(order.leads)
         pseudo_gradients = [
             EncodedPseudoGradient(
                 name=str(term.pseudo_gradient.id),
@@ -136,7 +145,7 @@ class SharedModel:
                 scale=term.scale,
                 rounds=term.pseudo_gradient.steps / steps_per_round,
                 is_guest=term.is_guest,
-                has_share=has_data_shares,
+                has_share=is_non_iid,
             )
             for term in order.terms
         ]

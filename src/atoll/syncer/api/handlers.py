@@ -43,6 +43,7 @@ from atoll.syncer.api.commands import Call, Command, Result
 from atoll.syncer.api.model_handlers import ModelHandlers
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.model_files import SavedFiles
+from atoll.syncer.open_run import OpenRun
 from atoll.syncer.status import StatusBoard
 
 NEWEST_EVENTS = 50
@@ -64,19 +65,22 @@ class Handlers:
         self._driver = driver
         """Holds the run. Until there is one, `run` is None and `open_run()` raises Refusal."""
         self._reception = reception
+        """Admits learners as far as their passes allow, and revokes passes."""
         self._status_board = board
         self._checksum_key = checksum_key(secret)
         self._history = history
         """The losses and events that the dashboard shows."""
         self._context = driver.context
+        """Has the syncer's settings and the run's log, even before there is a run."""
         self._on_worker = driver.context.workers.work
         """Runs a blocking function on a worker thread."""
         self._control = driver.context.control
-        """The thread that makes the syncer's decisions. `answer` runs a function there."""
-        self._files = SavedFiles(driver.context.log.blobs)
+        """The thread that makes the syncer's decisions. `await answer(f)` runs `f` there and
+        returns its result. `ask(f)` returns a future instead."""
+        self._model_files = SavedFiles(driver.context.log.blobs)
         self._collecting: Future[Status] | None = None
         """The latest collection of the status, which may still be under way."""
-        self._model_handlers = ModelHandlers(reception, self._files)
+        self._model_handlers = ModelHandlers(reception, self._model_files)
 
     def routes(self) -> list[web.RouteDef]:
         """The endpoints that are only served over HTTP, for browsers and monitoring."""
@@ -136,10 +140,11 @@ class Handlers:
         return response
 
     async def history(self, call: Call) -> Result:
-        """The history since `?after=`. If there is nothing new, this waits up to ten seconds."""
+        """The history since the Unix time `?after=`. Waits up to ten seconds for something new."""
         after = _query_number(call, "after")
         for _ in range(NUM_POLLS):
-            if self._history.past.at > after:
+            last_updated_at = self._history.past.at
+            if last_updated_at > after:
                 break
             await asyncio.sleep(POLL_S)
         body = msgspec.json.encode(self._history.since(after))
@@ -156,15 +161,13 @@ class Handlers:
         layout_fingerprint = run.parameters.fingerprint if run else ""
         settings = run.parameters.settings if run else self._context.settings
         body = settings.for_learners(self._context.log.epoch, layout_fingerprint)
-        if run and run.state.workload.sites and not run.state.workload.length.step_size:
-            # None of the run's first sites reported its samples per step, so the run counts steps,
-            # whatever their batch size.
-            body["divide_batch"] = False
+        if run and _counts_steps_of_any_size(run):
+            body["divide_batch"] = False  # a step with a smaller batch would still count in full
         body["is_guest"] = call.pass_.is_guest
         if call.pass_.allows(Role.TRUSTED):
             body["checksum_key"] = self._checksum_key
-        # These come from the run's model files, and are None while it has none.
-        body["conventions"] = (await self._on_worker(self._files.read)).conventions
+        model_files = await self._on_worker(self._model_files.read)
+        body["conventions"] = model_files.conventions  # None while the run has no model files
         return Result(body=msgspec.json.encode(body))
 
     # ------------------------------------------------------------ operators' commands
@@ -195,9 +198,9 @@ class Handlers:
         longer lists it.
         """
         asked = ev.RetireAsked(call.query.get("learner", ""))
-        for effect in await self._control.answer(self._driver.open_run().tell, asked):
-            if isinstance(effect, fx.Refuse):
-                raise Refusal(409, effect.reason.code, effect.reason.sentence)
+        refused = await self._tell_core(asked)
+        if refused is not None:
+            raise Refusal(409, refused.reason.code, refused.reason.sentence)
         return Result(202)
 
     async def revoke(self, call: Call) -> Result:
@@ -214,6 +217,11 @@ class Handlers:
             )
             raise Refusal(409, "disk", f"{text}: {why.sentence}") from None
         return Result(202)
+
+    async def _tell_core(self, event: ev.SyncerEvent) -> fx.Refuse | None:
+        """Have the core handle an event on the control thread. Returns its refusal, if any."""
+        effects = await self._control.answer(self._driver.open_run().tell, event)
+        return next((effect for effect in effects if isinstance(effect, fx.Refuse)), None)
 
     # ------------------------------------------------------------ sites' reports
 
@@ -246,10 +254,9 @@ class Handlers:
         name = _trusted_site(call)
         steps = _query_integer(call, "steps")
         self._history.final_losses.report(name, held_out=None)
-        finished = ev.Finished(name, steps)
-        for effect in await self._control.answer(self._driver.open_run().tell, finished):
-            if isinstance(effect, fx.Refuse):
-                raise Refusal(503, effect.reason.code, effect.reason.sentence, retry_s=1)
+        refused = await self._tell_core(ev.Finished(name, steps))
+        if refused is not None:
+            raise Refusal(503, refused.reason.code, refused.reason.sentence, retry_s=1)
         return Result(202)
 
     async def given_up(self, call: Call) -> Result:
@@ -258,8 +265,16 @@ class Handlers:
         """
         name = _trusted_site(call)
         self._history.final_losses.report(name, held_out=None)
-        await self._control.answer(self._driver.open_run().tell, ev.GaveUp(name))
+        await self._tell_core(ev.GaveUp(name))
         return Result(202)
+
+
+def _counts_steps_of_any_size(run: OpenRun) -> bool:
+    """Whether the run's length counts steps, whatever their batch size. It does if sites have
+    joined, but none of the first ones reported its samples per step (`step_size`).
+    """
+    workload = run.state.workload
+    return bool(workload.sites) and not workload.length.step_size
 
 
 def _trusted_site(call: Call) -> str:
@@ -282,5 +297,5 @@ def _query_number(call: Call, name: str) -> float:
 
 
 def _query_integer(call: Call, name: str) -> int:
-    """Parse a query parameter as an integer, clamped to the range from 0 to `LARGEST`."""
+    """Parse a query parameter as an integer, clamped from 0 to the largest that is safe in JSON."""
     return int(min(LARGEST, max(0, _query_number(call, name))))
