@@ -3,7 +3,7 @@
     headline        degraded for 3 min, 24%, 2 h 10 min left: <the reason, and the fix>
     metric_lines    while a run trains: its sites, merges, throughput and traffic
     summary_lines   after a run has ended: each site's share of the training, and the cost
-    next_step       the command to run next
+    next_step       the command to run next (`as_argument` names the run in other commands)
 
 The syncer (the run's coordinator) computes the numbers and judges the run's health. This module
 only formats them. Work is *merged* once the syncer has added it to the shared model, and the
@@ -86,7 +86,8 @@ def _final_totals(status: Status) -> str:
 
 def _merged_of_budget(status: Status) -> str:
     """How much was merged: "500 steps merged", or "300 of 500 steps merged (60%)" if not all."""
-    if status.get("budget_steps") or status.get("merged_steps"):  # the run is counted in steps
+    # A run that is counted in steps may have merged some before it knows its budget.
+    if status.get("budget_steps") or status.get("merged_steps"):
         merged, budget, unit = status["merged_steps"], status["budget_steps"], "steps"
     else:
         merged, budget, unit = status["merged"], status["budget"], "tokens"
@@ -157,6 +158,8 @@ def data_lines(status: Status) -> list[str]:
 
     If the sites train on different datasets, each dataset also gets a line with its merged steps.
     """
+    # These keys hold complete sentences. "bad_fit" warns that the model fits one site's data much
+    # worse than another's.
     findings = status.get("findings", [])
     bad_fit = [status["bad_fit"]] if status.get("bad_fit") else []
     return [*findings, *_dataset_lines(status), *bad_fit, *status.get("outlook", [])]

@@ -6,6 +6,8 @@ answers come from three places:
     `Membership`   what was fixed when the learner joined, such as the run's settings
     `Channel`      the latest news from the syncer, which a background thread keeps up to date
     `Counters`     the loop's own steps
+
+A learner is one site, which may train with several processes. Each process has its own instance.
 """
 
 from __future__ import annotations
@@ -21,11 +23,13 @@ from atoll.learner.run_terms import RunTerms
 
 
 class LearnerFacts:
-    """Read-only facts. `Learner` documents the members that both classes have."""
+    """Read-only facts about a learner. The public `Learner` passes many of them on to the user."""
 
     def __init__(self, processes: OneProcess | Together, membership: Membership):
         self._processes = processes
-        """Does the work between two steps, in the same way for one process or several."""
+        """Sends and installs fragments (parts of the model) between two steps: `OneProcess` at a
+        site with one process, and `Together` at a site with several.
+        """
         self._channel = processes.channel
         self._membership = membership
         self._counters = Counters()
@@ -49,28 +53,36 @@ class LearnerFacts:
 
     @property
     def progress(self) -> float:
-        """The run's progress from 0 to 1, including this learner's latest steps."""
-        return self._progress_estimate.update(self._channel.progress, self._counters.step)
+        """The run's progress from 0 to 1: `run_progress`, extrapolated by this learner's latest
+        steps. The estimate remembers its last value, and only falls below it after a rollback, or
+        if the run was made longer.
+        """
+        return self._progress_estimate.update(self.run_progress, self.num_steps)
 
     @property
     def run_steps(self) -> int:
         """The run's length in steps, over all learners; 0 if its budget is in tokens."""
-        run = self._channel.progress
+        run = self.run_progress
         return run.budget if run.in_steps else 0
 
     @property
     def unmerged_share(self) -> float:
         """This learner's work that isn't merged yet, as a share of the run's length."""
-        run = self._channel.progress
-        num_unmerged_steps = max(0, self._counters.step - run.settled)
+        run = self.run_progress
+        last_merged_or_dropped_step = run.settled  # averaged over the fragments
+        num_unmerged_steps = max(0, self.num_steps - last_merged_or_dropped_step)
         return num_unmerged_steps * run.step_share
 
     def scaled(self, rate: float, beta1: float = 0.9) -> tuple[float, float]:
-        """Apply the run's current scaling to a learning rate and to Adam's beta1."""
-        scaling = self._channel.progress.scaling
-        limited = min(rate, scaling.learning_rate_limit)
+        """The learning rate and Adam's beta1 to use instead of these, as the syncer has ordered.
+
+        The rate is first capped at the syncer's current limit, and then multiplied by its factor.
+        That multiplication never raises the rate above the site's own, fixed `rate_ceiling`.
+        """
+        scaling = self.run_progress.scaling
+        capped_rate = min(rate, scaling.learning_rate_limit)
         scaled_rate = scaled_learning_rate(
-            limited, scaling.rate_factor, self._membership.rate_ceiling
+            capped_rate, factor=scaling.rate_factor, ceiling=self._membership.rate_ceiling
         )
         return scaled_rate, beta1**scaling.momentum_power
 
@@ -81,7 +93,7 @@ class LearnerFacts:
 
     @property
     def version(self) -> int:
-        """The sum of the versions of the installed fragments (parts of the model)."""
+        """The sum of the installed fragments' versions. Each merge gives a fragment a new one."""
         return sum(self._processes.operations.versions)
 
     @property
@@ -98,12 +110,15 @@ class LearnerFacts:
     @property
     def run_seed(self) -> int:
         """A seed that is the same at all sites."""
-        return self._membership.seed("data")
+        return self._membership.seed(use="data")
 
     @property
     def data_seed(self) -> int:
         """A seed for shuffling your data. It differs between learners and changes on restart."""
-        return self._membership.own_seed(f"{self.name}/{self.incarnation}")
+        # Unlike `seed`, `own_seed` also changes when a new run continues an earlier one.
+        return self._membership.own_seed(use=f"{self.name}/{self.incarnation}")
+
+    # The learner is *over* once its `step()` returns False. The run may go on without it.
 
     @property
     def has_ended(self) -> bool:
@@ -118,5 +133,5 @@ class LearnerFacts:
     @property
     def is_alone(self) -> bool:
         """Whether `step()` returned False because the syncer was unreachable for too long."""
-        over = self._channel.over
-        return over is not None and over.code == ALONE
+        stop_reason = self._channel.over  # None while the learner is running
+        return stop_reason is not None and stop_reason.code == ALONE

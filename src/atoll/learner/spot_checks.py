@@ -23,6 +23,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from random import Random
 
 import torch
@@ -54,9 +55,9 @@ class SpotChecks:
     """The checks for one process. The constructor raises ValueError if a trained parameter isn't
     among the merged tensors.
 
-    `site` is the learner's name. `model` is None if the script has chosen the tensors to merge
-    itself. `frozen` has the parameters that were frozen when the learner joined, which aren't
-    merged.
+    `site` is the learner's name. `access.tensors` has the tensors that Atoll merges, by name.
+    `model` is None if the script has chosen those itself. `frozen` has the parameters that were
+    frozen when the learner joined, which aren't merged.
     """
 
     def __init__(
@@ -91,11 +92,15 @@ class SpotChecks:
             for number, parameter in enumerate(parameters_of(optimizer))
             if local_shard(parameter).data_ptr() in merged
         }
-        """The optimizers' tensors that were merged ones at the start, and have to remain so."""
+        """The optimizers' parameters that were in the merged memory when the learner joined. They
+        have to stay there. The keys are descriptions, for error messages.
+        """
 
         # For `were_weights_replaced`.
-        pieces = [piece for own in access.slices for piece in own if not piece.span.piece.is_buffer]
-        self._watched = Random(0).sample(pieces, min(NUM_WATCHED, len(pieces)))
+        # A slice is a range of values in one tensor. `access` lists this process's by fragment.
+        own_slices = chain.from_iterable(access.slices)
+        names = [slice_.name for slice_ in own_slices if not slice_.span.piece.is_buffer]
+        self._watched_names = Random(0).sample(names, min(NUM_WATCHED, len(names)))
         self._last_values: list[Tensor] = []
         """Samples of the watched parameters after the last step. Empty after a later install."""
 
@@ -115,12 +120,8 @@ class SpotChecks:
         """
         self._step += 1
         self._copies.stepped(self._step)
-        weights = self._access.tensors
-        if self._step == 1 and not isinstance(weights, ZeroWeights) and engine_of(weights.values()):
-            raise LearnerOverError(
-                "DeepSpeed was set up after this site joined, and its own copy of the weights "
-                "would overwrite every merge: join after deepspeed.initialize, or after prepare"
-            )
+        if self._step == 1:
+            self._refuse_late_deepspeed()
         name = self._find_unmerged() if self._step % COMPARE_EVERY == 1 else ""
         if name:
             raise LearnerOverError(
@@ -133,6 +134,16 @@ class SpotChecks:
         if self._step % FROZEN_STEPS == 1:
             self._warn_of_unfrozen()
 
+    def _refuse_late_deepspeed(self) -> None:
+        """Raise if a DeepSpeed engine manages the weights now, but didn't when the site joined."""
+        weights = self._access.tensors
+        joined_with_deepspeed = isinstance(weights, ZeroWeights)
+        if not joined_with_deepspeed and engine_of(weights.values()):
+            raise LearnerOverError(
+                "DeepSpeed was set up after this site joined, and its own copy of the weights "
+                "would overwrite every merge: join after deepspeed.initialize, or after prepare"
+            )
+
     def _warn_of_unfrozen(self) -> None:
         unfrozen = [name for name, parameter in self._frozen.items() if parameter.requires_grad]
         if unfrozen:
@@ -143,7 +154,9 @@ class SpotChecks:
         """Remember a few weights for `were_weights_replaced`. Call this at the end of
         `Learner.step`.
         """
-        if self._access.refresh is None:  # otherwise they are copies, which only Atoll writes
+        # With JAX, for example, the tensors are copies of the trained ones. Only Atoll writes them.
+        are_copies = self._access.refresh is not None
+        if not are_copies:
             self._last_values = [values.clone() for values in self._watched_values()]
 
     def were_weights_replaced(self) -> bool:
@@ -156,8 +169,9 @@ class SpotChecks:
         return not all(torch.equal(last.to(now), now) for last, now in pairs)
 
     def _watched_values(self) -> Iterator[Tensor]:
-        for piece in self._watched:
-            values = self._access.tensors[piece.name].detach()
+        """Evenly spaced values from each watched tensor, as views."""
+        for name in self._watched_names:
+            values = self._access.tensors[name].detach()
             # `flatten` would copy a whole tensor that is stored in another order.
             stride = max(1, values.numel() // WATCHED_VALUES)
             yield values.as_strided((values.numel() // stride,), (stride,))

@@ -12,6 +12,10 @@ of all merges and decisions, which only one syncer at a time may write. `start` 
 The *mergers* do the tensor work. The driver starts them (`_start_mergers`) once it knows how the
 model is split into fragments: from the log or, in a new run, from the first learner.
 
+Decisions and requests are handled on the *control thread*, an asyncio loop. Slow work goes to the
+*workers*, which are thread pools. A *standby* is a second syncer that takes over if this one dies.
+With `options.uses_mailbox`, learners can't reach this machine, and send files through the store.
+
 `stop` closes the learners' connections, lets the workers finish, writes a snapshot, and closes the
 log. If a merge is in progress at that moment, it is either saved in the log or never announced.
 """
@@ -108,7 +112,7 @@ class SyncerService:
             return 0
         try:
             return self.driver.context.control.ask(self.driver.num_learners).result()
-        except Refusal:
+        except Refusal:  # the service is stopping after an error
             return 0
 
     def wait(self, timeout_s: float | None = None) -> bool:
@@ -132,10 +136,11 @@ class SyncerService:
         """Stop the service after an error. Call it from any thread."""
         if self.error is None:
             self.error = error
-            if isinstance(error, Fenced) and error.by_rollback:  # `atoll rollback` has the log
+            # `Fenced` means that another writer has taken over the log: here, `atoll rollback`.
+            if isinstance(error, Fenced) and error.by_rollback:
                 log.info("the run is being rolled back; merges will resume afterwards")
             elif isinstance(error, Fenced | MergerFailed | MergerLost | OtherRun | SyncerError):
-                log.error("%s", error)
+                log.error("%s", error)  # these explain themselves, and need no traceback
             else:
                 log.error("the syncer can't continue", exc_info=error)
         self._should_stop.set()
@@ -149,19 +154,24 @@ class SyncerService:
     def _open_run(self) -> None:
         """Take over the run, start the threads, and restore the run's state from its log."""
         options = self.options
-        blobs, recovered, writer = acquire_run(self.settings, options)
-        control, workers = ControlThread(self._fail), Workers(self._fail)
+        blobs, recovered, writer = acquire_run(self.settings, options)  # `blobs` is the store
+        control, workers = ControlThread(on_fatal=self._fail), Workers(on_fatal=self._fail)
         context = Context(
             settings=self.settings,
             log=LogThread(
-                writer, blobs, run_id(options.secret), control.ask, workers.stopping, self._fail
+                writer,
+                blobs,
+                run_id(options.secret),
+                ask=control.ask,  # runs a function on the control thread
+                stopping=workers.stopping,
+                on_fatal=self._fail,
             ),
             workers=workers,
             counts=self.counts,
-            notes=Notes(self.counts.refuse),
-            revocations=revocations_in(recovered),
+            notes=Notes(count_refusal=self.counts.refuse),  # a rate-limited logger
+            revocations=revocations_in(recovered),  # the invites that are no longer valid
             control=control,
-            tapes=options.tapes,
+            tapes=options.tapes,  # the folder in which to record decisions, if any
             in_bucket=options.uses_mailbox,
         )
         # Start this first: the log's entries show standby syncers that we are alive. Restoring a
@@ -182,12 +192,13 @@ class SyncerService:
         run, usage, snapshot = None, None, None
         if recovered is not None:
             run = recover(context, recovered)
-            usage = recovered.usage
+            usage = recovered.usage  # the money and time that the run has used
             snapshot = recovered.snapshot
         phase_times = load_status(context.log.blobs).get("times", {})
         self.driver = SyncerDriver(context, phase_times, snapshot, self._start_mergers)
-        self.monitor = SyncerMonitor(self.driver, usage, self.options.earlier, self._fail)
-        self.driver.on_phase = self.monitor.board.save
+        earlier_account = self.options.earlier  # work and cost if the run continues from a copy
+        self.monitor = SyncerMonitor(self.driver, usage, earlier_account, on_fatal=self._fail)
+        self.driver.on_phase = self.monitor.board.save  # save the status whenever the phase changes
         self._api = ApiServer(self.driver, self.monitor, self.options)
         context.control.start()
         if run is not None:
@@ -203,11 +214,11 @@ class SyncerService:
                 blobs=self.driver.context.log.blobs,
                 store=store if is_bucket(store) else str(Path(store).absolute()),
                 scratch=options.scratch,
-                uplink=self.settings.uplink,
+                uplink=self.settings.uplink,  # how the learners' uploads are compressed
                 num_learners=self.settings.protocol.M,  # how many the run expects
                 tls=options.tls,
                 on_ray=bool(self.settings.service.ray),
-                gate=self._api.tile_gate,
+                gate=self._api.tile_gate,  # decides which requests a merger may serve
                 on_lost=self._fail,
             ),
         )
@@ -244,9 +255,9 @@ class SyncerService:
             self._on_control_thread(self._stop_serving(is_clean))
         context.workers.finish()
         self._stop_mergers()
-        context.log.finish()
+        context.log.finish()  # only ends its thread: the log stays open for the last snapshot
         if is_clean:
-            self.monitor.history.save()
+            self.monitor.history.save()  # for the dashboard's charts
             context.control.ask(self.driver.snapshots.write_last).result()
             context.log.close(has_ended)
         context.control.stop()

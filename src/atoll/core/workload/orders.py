@@ -4,10 +4,14 @@ The orders are a `RunProgress`, which the syncer sends with every message to the
 `progress_for` only collects what other modules have decided. The remaining functions hand out the
 data, and log it so that a restarted syncer knows who has read what:
 
-- A dataset is handed out in *leases*, which are ranges of samples (`leases.py`). A site asks to
-  keep some in reserve. If it asks for 3 and has 1 that it hasn't begun, `grant_leases` adds 2.
+- A dataset is handed out in *leases*, each made of one or more *blocks* of samples (`leases.py`). A
+  site asks to keep some in reserve. If it asks for 3 and has 1 that it hasn't begun, `grant_leases`
+  adds 2. The blocks of a site that leaves are returned, and leased again.
 - A stream can't be leased. Instead the log keeps the position that each *seat*, a site's numbered
   place in the run, has reached (`seats.py`).
+
+`member` is a site in its current *life*, from joining to leaving, and `member.incarnation` is that
+life's number. `member.report` is what the site said last. A *guest* is an untrusted site.
 """
 
 from __future__ import annotations
@@ -26,48 +30,67 @@ def progress_for(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> msg.RunProgress:
     """The orders for one site, with the run's progress. `RunProgress` documents each field."""
-    skipped, length = state.length.skipped(run), state.length.total(run)
-    site, book = state.sites.get(member.name), state.leases
+    # The site's progress and budget both include what a checkpoint or an earlier run has trained,
+    # so that its schedules continue from there.
+    earlier_work = state.length.skipped(run)
+    work_in_this_run = state.length.total(run)
+    merged_work = min(state.view.merged_length, work_in_this_run)
+
+    def in_steps_or_tokens(work: int) -> int:
+        return state.length.in_config_steps(work, run)
+
+    # This includes the one or two steps that the loop would still finish if told to stop now.
+    last_counted_step = member.step + member.report.steps_ahead if member.step else 0
+    site = state.sites.get(member.name)  # None for a guest
     seat = site.seat if site else member.incarnation  # a guest has no seat, but needs a number
-    lease_samples = 0
-    if book.block_size and state.has_leases_for(member):
-        lease_samples = min(
-            book.dataset_size, book.block_size * book.blocks_per_lease(state.plan_of(member))
-        )
-    stretches = loop_orders.stretches_for(state, run, member)
+    upcoming_slices = loop_orders.stretches_for(state, run, member)  # empty with whole batches
+    logged_stream_position = state.seats.stream_positions.get(seat, 0)
     return msg.RunProgress(
-        merged=state.length.in_config_steps(skipped + min(state.view.merged_length, length), run),
-        budget=max(1, state.length.in_config_steps(skipped + length, run)),
+        # How far the run has come.
+        merged=in_steps_or_tokens(earlier_work + merged_work),
+        budget=max(1, in_steps_or_tokens(earlier_work + work_in_this_run)),
+        skipped=in_steps_or_tokens(earlier_work),
         in_steps=run.unit == "steps",
-        sync_interval=state.view.needed_steps,
+        adds_up=state.length.has_several_datasets and not run.budget,  # the sum of their epochs
+        extent=state.extent,  # the expected numbers of steps and rounds
+        sync_interval=state.view.needed_steps,  # how many steps the links need for a round
+        # Between messages, the site estimates its progress: done + (step - done_step) * step_share.
         done=state.fraction_trained,
-        done_step=member.step + member.report.steps_ahead if member.step else 0,
+        done_step=last_counted_step,
         step_share=progress.step_share(state, run, member),
+        # Whether to train, and at which learning rate.
         must_stop=progress.must_stop(state, member),
         scaling=learning_rate.of_member(state, settings, run, member),
+        # Its data, if it trains on a slice of every batch.
         part=state.life_of(member).batch_slice,
-        stretches=stretches,
-        position=slices.position_of(state, seat) if stretches else 0,
+        stretches=upcoming_slices,
+        position=slices.position_of(state, seat) if upcoming_slices else 0,
+        # Its data, if it reads a stream.
         seat=seat,
-        stream_position=member.report.received.stream_position
-        or state.seats.stream_positions.get(seat, 0),
+        stream_position=member.report.received.stream_position or logged_stream_position,
         added_at=tuple(state.seats.added_stream_starts),
-        lease_items=lease_samples,
-        leases=book.to_read(member.incarnation),
-        skipped=state.length.in_config_steps(skipped, run),
-        adds_up=state.length.has_several_datasets and not run.budget,
-        extent=state.extent,
+        # Its data, if it gets leases.
+        lease_items=_samples_per_lease(state, member),
+        leases=state.leases.to_read(member.incarnation),
     )
+
+
+def _samples_per_lease(state: WorkloadState, member: MemberView) -> int:
+    """The size of this site's leases; 0 if it gets none."""
+    book = state.leases
+    if not book.block_size or not state.has_leases_for(member):
+        return 0
+    return min(book.dataset_size, book.block_size * book.blocks_per_lease(state.plan_of(member)))
 
 
 def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> None:
     """Grant leases until the site has its reserve. The site hears of each once it is on disk."""
     book, report, incarnation = state.leases, member.report, member.incarnation
-    book.begin(incarnation, report.lease, report.step)
+    book.begin(incarnation, number=report.lease, step=report.step)  # the lease that it reads now
     if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member):
         return
     reserve = [lease for lease in book.held_by(incarnation) if not lease.is_begun]
-    num_wanted = min(report.ahead, MOST_IN_RESERVE)
+    num_wanted = min(report.ahead, MOST_IN_RESERVE)  # `ahead` is the reserve that it asks for
     for _ in range(num_wanted - len(reserve)):
         num_blocks = book.blocks_per_lease(state.plan_of(member))
         # Single returned blocks go to the sites with the smallest leases, which they fit best.
@@ -89,7 +112,7 @@ def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> Non
 def end_leases(
     state: WorkloadState, member: MemberView, count_unsaved: bool, out: Recorder
 ) -> None:
-    """Log as done each lease of this site whose work is merged into every fragment.
+    """Log as read each lease of this site whose work is merged into every fragment of the model.
 
     If `count_unsaved`, merges that have been started but not yet saved count too.
     """

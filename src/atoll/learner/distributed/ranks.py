@@ -9,7 +9,8 @@ three kinds:
     in the background  `send` and `receive`, between the first process and each of the others
 
 The moment between two steps is called a *boundary*. Only `broadcast` uses the training's own
-process groups, and only at a boundary.
+process groups, and only at a boundary. It sends values to a *team*: the ranks that hold replicas of
+those values.
 """
 
 from __future__ import annotations
@@ -124,8 +125,9 @@ class Ranks:
         self._status_group, self._from_first_group, self._to_first_group = (
             self._gloo_group(timeout=FOREVER) for _ in range(3)
         )
-        self._team_groups: dict[tuple[tuple[int, ...], bool], Any] = {}
-        """The groups for `broadcast`, by their ranks and by whether the tensor is on the CPU."""
+        self._device_group_by_team: dict[tuple[int, ...], Any] = {}
+        self._cpu_group_by_team: dict[tuple[int, ...], Any] = {}
+        """The groups for `broadcast`, for tensors on an accelerator and on the CPU."""
         self.num_sent_bytes = 0
         self.num_received_bytes = 0
         """The totals of `send` and `receive_into`, for benchmarks."""
@@ -149,8 +151,9 @@ class Ranks:
         return wait_is_over
 
     def _arrival_key(self, rank: int) -> str:
-        """The key that a process sets in the store to show that it has reached the current gather.
-        A collective can't tell who is missing, but these keys can.
+        """The key that a process sets in the store to show that it is waiting for the others: while
+        joining, and when a later wait takes long. A collective can't tell who is missing, but these
+        keys can. The value is the process's address, which only `_find_address` reads.
         """
         return f"{self._num_gathers}/{rank}"
 
@@ -195,21 +198,14 @@ class Ranks:
 
     def _wait(self, work: dist.Work) -> None:
         """Wait for a collective. Warns after `WARN_S`, and raises LinkError after `patience_s`."""
-        until_warning_s = min(WARN_S, self.patience_s)
-        for limit_s in (until_warning_s, self.patience_s):
-            try:
-                work.wait(timedelta(seconds=limit_s))
-            except RuntimeError:
-                if work.is_completed():  # it has failed, rather than timed out
-                    with explain_lost_connection():
-                        raise
-                if limit_s < self.patience_s:  # the first timeout only warns
-                    self._store.set(self._arrival_key(self.rank), self.address)
-                    time.sleep(1.0)  # let the others report that they are waiting too
-                    log.warning("%s", self._who_is_late())
-            else:
-                return
-        raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
+        if _completes_within(work, min(WARN_S, self.patience_s)):
+            return
+        if self.patience_s > WARN_S:
+            self._store.set(self._arrival_key(self.rank), self.address)
+            time.sleep(1.0)  # let the others report that they are waiting too
+            log.warning("%s", self._who_is_late())
+        if not _completes_within(work, self.patience_s):
+            raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
 
     def barrier(self, has_failed: bool) -> bool:
         """Wait for the other processes before using the training's collectives. Returns whether
@@ -234,8 +230,9 @@ class Ranks:
         """Send `values` from `owner` to the ranks in `team`. On a GPU, this only queues the
         work.
         """
+        groups = self._cpu_group_by_team if values.is_cpu else self._device_group_by_team
         with explain_lost_connection():
-            dist.broadcast(values, owner, group=self._team_groups[team, values.is_cpu])
+            dist.broadcast(values, owner, group=groups[team])
 
     @property
     def is_initialized(self) -> bool:
@@ -296,8 +293,8 @@ class Ranks:
         return result
 
     def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
-        """Set up a process group for each *team*, the ranks that hold replicas of the same values.
-        `broadcast` uses them. The training's groups are reused where they have the same ranks.
+        """Set up a process group for each team, for `broadcast`. The training's groups are reused
+        where they have the same ranks.
         """
         # The training's groups that this process is in: the world, and those of its DTensors.
         meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
@@ -311,8 +308,8 @@ class Ranks:
             cpu_group = group
             if "cpu:" not in dist.get_backend_config():  # NCCL can't send offloaded weights
                 cpu_group = self._gloo_group(ranks=team)
-            self._team_groups[team, False] = group  # for tensors that aren't on the CPU
-            self._team_groups[team, True] = cpu_group
+            self._device_group_by_team[team] = group
+            self._cpu_group_by_team[team] = cpu_group
 
     # ------------------------------------------------------------ in background threads
 
@@ -346,6 +343,18 @@ class Ranks:
                     group=self._to_first_group if self.is_first else self._from_first_group,
                 )
             self.num_received_bytes += tensor.nbytes
+
+
+def _completes_within(work: dist.Work, limit_s: float) -> bool:
+    """Wait for a collective. Returns False on a timeout, and raises LinkError if it has failed."""
+    try:
+        work.wait(timedelta(seconds=limit_s))
+    except RuntimeError:
+        if work.is_completed():  # it has failed, rather than timed out
+            with explain_lost_connection():
+                raise
+        return False
+    return True
 
 
 @contextmanager
