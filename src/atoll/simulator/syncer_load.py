@@ -2,7 +2,7 @@
 
 `SyncerLoad` multiplies the measured costs in `costs.py` by the amount of data in a *round*, which
 is one merge of every fragment of the model. `Prediction` extends it, and `atoll plan` prints it.
-A name that ends in `_bytes_s` is in bytes per second, and any other `_s` is in seconds.
+A name that ends in `_bytes_s`, `_mbit_s` or `_mb_s` is a rate, and any other `_s` is in seconds.
 
 The estimates follow what a real syncer does:
 

@@ -81,7 +81,7 @@ UNDER_UP = "ATOLL_UNDER_UP"
 """Set for everything that `atoll up` starts. Read by `is_under_up`."""
 CLAIMS = "ATOLL_CLAIMS"
 """For sites on the user's own machine: a folder that records which site uses which output folder.
-Read by `learner/adapter/own_files.py`, so that these sites don't overwrite each other's results.
+Read in `learner/adapter/`, so that these sites don't overwrite each other's results.
 """
 KEEPS_OFF_HUB = "ATOLL_KEEPS_OFF_HUB"
 """Set for all sites but the first. `learner/adapter/hub_pushes.py` then disables `push_to_hub`."""

@@ -60,7 +60,7 @@ class Weighed(NamedTuple):
     """The terms of a merge with their final weights and scales.
 
     If each dataset gets a fixed share of the model, `leads` says how far each site's data is ahead
-    of its share after this merge (`workload/shares.py`). Otherwise `leads` is empty.
+    of the slowest after this merge (`workload/share_weights.py`). Otherwise `leads` is empty.
     """
 
     terms: tuple[MergeTerm, ...]
@@ -265,7 +265,7 @@ class FragmentView(Protocol):
 
     version: int
     merged_length: int  # how much of the run's length is merged into this fragment
-    data_lead_steps: dict[str, float]  # how far each dataset is ahead of its share
+    data_lead_steps: dict[str, float]  # how far each dataset is ahead of the slowest
 
     @property
     def needed_steps(self) -> int:

@@ -47,7 +47,7 @@ def merge_order(
     plausible_claims = guests.with_capped_claims(state, fragment, pseudo_gradients)
     terms = guests.merge_terms(state, settings, fragment, pseudo_gradients, plausible_claims)
     # If each dataset has a fixed share of the model, the workload sets the weights. It also returns
-    # `leads`: how far each site's data is ahead of its share.
+    # `leads`: how many steps each dataset is ahead of the slowest.
     weighed = workload.weigh(fragment, terms)
     if weighed is None:  # the usual case: there are no fixed shares
         weight_to_come = _weight_to_come(state, settings, fragment, pseudo_gradients)

@@ -94,7 +94,7 @@ def _can_be_whole(
 ) -> bool:
     """Whether a loop that starts now in seat `number` is needed from its first step to its last."""
     seat = state.seats.numbered(number)
-    has_had_a_loop = bool(seat.merged_work) or seat.end is not None  # or a loop has ended there
+    has_had_a_loop = bool(seat.merged_work) or seat.end is not None
     if has_had_a_loop:
         return False
     match kind_of(state, run):

@@ -6,7 +6,8 @@ the run down, and whether the model learns every site's data. Nothing here chang
 
 Datasets are told apart by `data_key`: a fingerprint of the contents, or else the site's name. The
 *expected* sites are the trusted ones that are present or missing. *Work* is an amount of training,
-usually in samples. `run` is the run file's settings, and `run.distribution` is its `[run] data`.
+usually in samples. `run` is the run file's settings, and `run.distribution` is what they say about
+whether the data is IID.
 Steps come in three sizes:
 
     a site's step     what one site trains on at a time, such as 8 samples

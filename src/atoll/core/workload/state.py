@@ -252,7 +252,7 @@ class WorkloadState(_WithView):
     is_scaled: bool = False
     """Whether the learning rate is scaled automatically."""
     rate_factor: float = 1.0
-    """The factor for the learning rate of a site whose batches aren't sliced."""
+    """The factor for the learning rate of a site with whole batches."""
     scaled_s: float = 0.0
     """The instant at which `rate_factor` and `extent` were last refreshed."""
     extent: Extent = UNKNOWN

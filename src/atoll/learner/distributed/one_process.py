@@ -69,7 +69,7 @@ class OneProcess:
     def wait(self, report: StepReport, condition: Callable[[], bool], limit_s: float) -> None:
         """Wait until `condition()` is true, the learner has stopped, or the time runs out.
 
-        Unlike `rest`, this does no operations and sends no reports.
+        Unlike `idle_until`, this does no operations and sends no reports.
         """
         until_s = time.monotonic() + limit_s
         while not condition() and not self._has_stopped and time.monotonic() < until_s:

@@ -7,7 +7,7 @@ and every `at` is a time in seconds since 1970. Four helpers add to it:
     PointMaker      a point for the charts, from each status
     LearnerEvents   each learner's (training process's) activity, and events such as "joined"
     RunEvents       restarts of the syncer, and changes of the run's health
-    FinalLosses     the sites' evaluations of the final model, which come apart from the statuses
+    FinalLosses     the sites' evaluations of the final model, which arrive separately
 
 The history's size is bounded: the last few minutes are kept in full, and older points are thinned
 out. The history is saved next to the run's log, so a restarted syncer can add to it, and a finished

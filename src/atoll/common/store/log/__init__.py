@@ -66,7 +66,7 @@ class LogDamaged(StoreError):
 class TileDamaged(StoreError):
     """A file with the model's values is damaged or missing, and can't be restored.
 
-    A version's parity file can make up for one such file, but not for two.
+    Each merger's parity file can make up for one of its files in a version, but not for two.
     """
 
     retryable = False
