@@ -35,13 +35,14 @@ COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesi
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-extended test-simulated test-power test-all test-engines test-gpu test-trainers check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-integrations test-extended test-simulated test-power test-all test-engines test-gpu test-trainers check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
 	@echo 'make test      run the quick tests and one whole run, in a minute or two'
 	@echo 'make test-scenarios  play whole runs with real trainers, S3 and SSH; needs root'
 	@echo 'make test-slow run the tests that are too slow for make test'
+	@echo 'make test-integrations  test the adapters for transformers and Lightning'
 	@echo 'make test-extended  run the scenarios and slow tests that CI leaves out; needs root'
 	@echo 'make test-simulated  run long simulations of the cores and of whole jobs, with faults'
 	@echo 'make test-power  plant bugs, and see which tests find them; needs root'
@@ -124,11 +125,16 @@ test-slow: $(EXTRAS_STAMP)
 
 # The part of both that CI runs. Short tests fill the cores while the last scenarios finish.
 test-long: $(EXTRAS_STAMP)
-	$(LONG) -m '(scenario or slow) and not extended and not heavy' --durations=30 $(PYTEST_FLAGS)
+	$(LONG) -m '(scenario or slow) and not extended and not heavy' --ignore tests/integrations \
+		--durations=30 $(PYTEST_FLAGS)
 
-# They use no clock, so CI runs them beside its other stages.
+# In one process: importing the trainers takes longer than their tests, and each worker would do it.
+test-integrations: $(EXTRAS_STAMP)
+	$(PYTEST) -m 'not extended and not heavy' tests/integrations $(PYTEST_FLAGS)
+
+# They use no clock, so CI runs them beside its other stages, on the core that those often leave idle.
 test-simulated: $(STAMP)
-	$(PYTEST) -n 2 -m 'slow and not extended and not heavy' -p no:cacheprovider --timeout 0 \
+	$(PYTEST) -m 'slow and not extended and not heavy' -p no:cacheprovider --timeout 0 \
 		tests/core tests/contract $(PYTEST_FLAGS)
 
 # $(call recorded,FILTER): a prefix that writes tests/passed.toml, unless only some tests are run.

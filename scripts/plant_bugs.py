@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-STAGES = ("test", "test-long", "test-simulated")
+STAGES = ("test", "test-integrations", "test-long", "test-simulated")
 """The targets of CI that run tests."""
 VENV = ROOT / ".venv"
 """The copy gets this path. Through a link, processes wouldn't find `tests/warm`'s server."""
@@ -66,7 +66,7 @@ def main(words: list[str]) -> int:
             began_s = time.monotonic()
             stage, test = search(bug, copy)
             stages.append(stage)
-            print(f"{stage:15} {time.monotonic() - began_s:4.0f} s  {bug.what}\n{'':23}{test}")
+            print(f"{stage:17} {time.monotonic() - began_s:4.0f} s  {bug.what}\n{'':25}{test}")
     num_found = sum(stage in STAGES for stage in stages)
     print(f"of {len(bugs)} bugs, `make test` finds {stages.count('test')}, and CI {num_found}")
     return int(num_found < len(bugs))
@@ -79,7 +79,7 @@ def search(bug: Bug, copy: Path) -> tuple[str, str]:
     file.write_text(text.replace(bug.right, bug.wrong))
     try:
         for stage in STAGES:
-            for tests in (bug.near, "") if stage in STAGES[:2] else ("",):
+            for tests in (bug.near, "") if stage in ("test", "test-long") else ("",):
                 failed = first_failure(stage, tests, copy)
                 if failed:
                     return stage, failed

@@ -118,6 +118,7 @@ def degraded(run: Run) -> str:
     ],
     ids=["1B", "8B", "8B, 1 Gbit/s", "none near", "thin uplink", "thin downlink", "12B"],
 )
+@pytest.mark.extended
 def test_every_site_gets_its_share(
     params: float, sites: list[Link | SiteSpec], steps: int, expected: int
 ) -> None:
@@ -260,6 +261,7 @@ def test_rounds_wait_for_the_syncers_own_merging() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_site_whose_link_was_too_slow_for_long_counts_again_when_it_recovers() -> None:
     run = start(5e8, [*[NEAR] * 3, link(2)], 3000, patience_s=3600.0).go(2400.0)
     thin = run.world.learners["d"]

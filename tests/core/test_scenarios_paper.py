@@ -87,6 +87,7 @@ def with_a_slow_one(slow_s: float, K: int | str, P: int = 6, seconds: float = 10
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slow_s", [1.2, 10.0])
+@pytest.mark.extended
 def test_with_k_1_a_slow_learner_does_not_slow_the_others(slow_s: float) -> None:
     run = with_a_slow_one(slow_s, 1)
     assert 23.0 <= run.effective_h("a", 60.0) <= 24.0, "set by the fast ones"

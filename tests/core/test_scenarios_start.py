@@ -48,6 +48,7 @@ def test_near_site_sends_version_0_although_the_far_one_came_first() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("late_s", [100.0, 550.0])
+@pytest.mark.extended
 def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> None:
     late = SiteSpec("b", STEP_S, link=THIN, joins_at_s=late_s)
     run = start(8e9, [NEAR, late], 2000).go(late_s)

@@ -64,6 +64,7 @@ def test_same_seed_gives_the_same_outcome() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_every_kind_of_fault_happens() -> None:
     kinds: dict[str, int] = {}
     for seed in range(2000, 2005):
@@ -176,6 +177,7 @@ def merge_below_k(patch: pytest.MonkeyPatch) -> None:
     ids=lambda value: getattr(value, "__name__", ""),
 )
 @pytest.mark.slow
+@pytest.mark.extended
 def test_deliberate_bug_is_found(plant: Plant, word: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     failure = first_failure()

@@ -60,6 +60,7 @@ def have_run_last_lines() -> set[str]:
     return {path.name.removeprefix("last-lines-") for path in Path().glob("last-lines-*")}
 
 
+@pytest.mark.extended
 def test_loop_whose_first_site_is_late_trains_each_sample_once() -> None:
     assert up("loop.py", a="--behind 25", b="") == COMPLETE
     assert len(trained()) > 0.98 * NUM_SAMPLES and trained().total() < 1.02 * NUM_SAMPLES

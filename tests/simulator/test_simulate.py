@@ -193,6 +193,7 @@ assert run.model.weight.is_cuda and run.curve.score < 0.1 * run.curve.scores[0]
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_model_may_be_on_a_gpu(two_gpus: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "on_a_gpu.py").write_text(ON_A_GPU)
     command = [sys.executable, "-m", "soft_gpu", "on_a_gpu.py"]

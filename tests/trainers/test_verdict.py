@@ -77,6 +77,7 @@ model(pictures)
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_probe_only_counts_rows_that_reach_a_backward_pass(tmp_path: Path) -> None:
     variables = {"PYTHONPATH": str(HERE / "inside"), "PROBE_FOLDER": str(tmp_path)}
     subprocess.run(

@@ -80,6 +80,7 @@ def leaves_and_joins(run: Run) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("lie", [claims_speed, claims_tokens, claims_both, leaves_and_joins])
 @pytest.mark.parametrize("others", ["abc", "a"])
+@pytest.mark.extended
 def test_lying_guest_counts_at_most_like_a_trusted_learner(
     lie: Callable[[Run], None], others: str
 ) -> None:

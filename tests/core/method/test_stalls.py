@@ -61,6 +61,7 @@ def test_site_that_hangs_is_stopped_for_a_restart_and_the_others_go_on() -> None
 
 @pytest.mark.parametrize("thin", ["b", "ab"])
 @pytest.mark.parametrize("good_s", [0, 10 * MINUTE_S])
+@pytest.mark.extended
 def test_site_whose_link_never_suffices_is_given_up(thin: str, good_s: float) -> None:
     run = sail((STEP_S, STEP_S), conditions=CONDITIONS)
     run.until(lambda: run.syncer.state.phase == TRAINING)
@@ -121,6 +122,7 @@ def test_loop_that_shows_life_may_take_any_time(is_announced: bool) -> None:
     assert not stopped(run.go(HOUR_S)) and run.syncer.state.tokens_in_model > merged
 
 
+@pytest.mark.extended
 def test_slow_steps_and_an_absent_syncer_are_no_stall() -> None:
     run = sail((45 * MINUTE_S, 4 * MINUTE_S), H=3).go(8 * HOUR_S)
     assert not stopped(run) and run.syncer.state.tokens_in_model

@@ -86,6 +86,7 @@ def joins_late(run: Run, name: str, at_s: float) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("step_s", "batch"), [(1, 100), (6, 100), (24, 100), (1, 800)])
+@pytest.mark.extended
 def test_speed_and_batch_size_buy_nothing(step_s: float, batch: int) -> None:
     run, loops = started(1, step_s, **NON_IID)
     loops.batches["b"] = batch

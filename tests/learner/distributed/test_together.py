@@ -92,6 +92,7 @@ def test_sharded_and_plain_learner_train_one_model(islands: Islands) -> None:
     indirect=["islands"],
 )
 @pytest.mark.slow
+@pytest.mark.extended
 def test_four_processes_of_a_learner_have_the_same_model(islands: Islands, how: str) -> None:
     islands.start_ranks("four", how, 4)
     islands.wait("a merge of its own", lambda: max(islands.versions()) > 2)
@@ -246,6 +247,7 @@ def test_process_that_fails_in_the_middle_of_an_operation_stops_all_with_the_cau
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["encode", "prepare"])
+@pytest.mark.extended
 def test_slow_process_only_delays_the_jobs(
     islands: Islands, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
