@@ -129,7 +129,7 @@ def test_sites_of_two_nodes_end_at_the_cost_limit_with_the_laptop_off(user: User
     user.laptop.set_online(True)
     assert "reached max_cost" in user.atoll("logs reef syncer")
     assert user.atoll("logs reef").count(" over") == 3
-    assert "nothing was trained" in user.atoll("up reef.toml")
+    assert "nothing was trained" in user.atoll("up reef.toml", 4)
     user.atoll("down reef --out model")
     assert user.has_learned("model")
     assert_nothing_is_left(user)
