@@ -115,10 +115,11 @@ def _print_error(arguments: list[str], error: Exception, message: str, fix: str)
         kind, message = type(error).__name__, "\n".join([message, *getattr(error, "table", ())])
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
-        output = str(getattr(error, "output", "")).rstrip()
-        if output:
-            last_lines = output.splitlines()[-30:]
-            print(*(f"  | {line}" for line in last_lines), sep="\n", file=sys.stderr)
+        output = str(getattr(error, "output", "")).rstrip().splitlines()[-30:]
+        if output and message.endswith(output[-1].removeprefix("atoll: ")):
+            output.pop()  # the message quotes it
+        for line in output:
+            print(f"  | {line}", file=sys.stderr)
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
         for row in getattr(error, "table", ()):
             print(f"  {row}", file=sys.stderr)

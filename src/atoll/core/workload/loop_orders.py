@@ -38,10 +38,7 @@ from atoll.core.workload.loops import (
 )
 from atoll.core.workload.state import WorkloadState
 
-IS_LATE = (
-    "{} has started its loop late, or again. It only trains what is left, so its script may be "
-    "ended before its last lines"
-)
+IS_LATE = "{} has started its loop late, or again, so its script may be ended before its last lines"
 
 
 def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:

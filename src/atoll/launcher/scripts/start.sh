@@ -97,7 +97,8 @@ atoll_check_version() {
 
 atoll_check_program() {
     if ! command -v "$atoll_program" >/dev/null; then
-        atoll_refuse "there is no command $atoll_program here: let the setup install or activate it"
+        atoll_refuse "there is no command $atoll_program here:" \
+            "check its spelling, or install or activate it with --setup"
     fi
 }
 
