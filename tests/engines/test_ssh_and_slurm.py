@@ -179,8 +179,8 @@ def test_machines_that_reboot_come_back_with_cron_and_with_systemd(user: User) -
         user.after("both machines reboot", reboot, "a", "b")
         wait_until(lambda: user.status()["merged_steps"] > 120, "training beyond the new warm-up")
         assert re.search(r"reef \w+ 0% .*syncer", user.atoll("ls"))
-        assert "finished" in user.atoll("down reef --only-stop")
-        assert re.search(r"reef finished 0% nothing", user.atoll("ls"))
+        assert "incomplete" in user.atoll("down reef --only-stop")
+        assert re.search(r"reef incomplete 0% nothing", user.atoll("ls"))
         user.atoll("down reef")
     finally:
         a.root("pkill cron || true")
