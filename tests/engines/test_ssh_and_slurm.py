@@ -200,7 +200,7 @@ def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
     user.laptop.write("reef/train.py", trainer.replace("self.layers(rows)", "self.layer(rows)"))
     assert "object has no attribute 'layer'" in up("", 100_000, patience=2, code=2)
     user.laptop.write("reef/train.py", trainer)
-    assert "the training has finished at every site" in up("", 100_000, patience=2)
+    assert "loops have ended by themselves" in up("", 100_000, patience=2)
 
     user.atoll("down reef")
     home = user.laptop.path("/home/u/reef")
