@@ -132,9 +132,9 @@ test-long: $(EXTRAS_STAMP)
 test-integrations: $(EXTRAS_STAMP)
 	$(PYTEST) -m 'not extended and not heavy' tests/integrations $(PYTEST_FLAGS)
 
-# They use no clock, so CI runs them beside its other stages, on the core that those often leave idle.
+# They use no clock, so CI runs them beside its other stages.
 test-simulated: $(STAMP)
-	$(PYTEST) -m 'slow and not extended and not heavy' -p no:cacheprovider --timeout 0 \
+	$(PYTEST) -n 2 -m 'slow and not extended and not heavy' -p no:cacheprovider --timeout 0 \
 		tests/core tests/contract $(PYTEST_FLAGS)
 
 # $(call recorded,FILTER): a prefix that writes tests/passed.toml, unless only some tests are run.
