@@ -13,7 +13,7 @@ import typer
 
 import atoll
 from atoll import cli
-from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.engines.calls import CommandError, PartError
 
 
 class RunFileError(ValueError):
@@ -47,9 +47,9 @@ def test_user_error_is_one_line_and_the_fix(monkeypatch, capsys):
 
 
 def test_line_of_a_command_that_the_error_quotes_is_printed_once(monkeypatch, capsys):
-    error = EngineError("box: there is no python", "setting up\natoll: there is no python\n")
+    error = PartError("a", "box", CommandError("setting up\natoll: there is no python\n", 1))
     assert run(monkeypatch, error) == 2
-    assert capsys.readouterr().err == "  | setting up\natoll: box: there is no python\n"
+    assert capsys.readouterr().err == "  | setting up\natoll: a (box): there is no python\n"
 
 
 def test_error_is_temporary_unless_it_says_otherwise(monkeypatch):

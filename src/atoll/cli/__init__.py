@@ -109,16 +109,13 @@ def _print_error(arguments: list[str], error: Exception, message: str, fix: str)
     """Print an error, as text or as JSON. `fix` is empty if the message already includes the fix.
 
     An error may have two more attributes: `table` has lines to print below the message, and
-    `output` is what a failed subprocess printed.
+    `context` has lines to print above it, such as the output of a failed subprocess.
     """
     if "--json" in arguments:
         kind, message = type(error).__name__, "\n".join([message, *getattr(error, "table", ())])
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
-        output = str(getattr(error, "output", "")).rstrip().splitlines()[-30:]
-        if output and message.endswith(output[-1].removeprefix("atoll: ")):
-            output.pop()  # the message quotes it
-        for line in output:
+        for line in getattr(error, "context", [])[-30:]:
             print(f"  | {line}", file=sys.stderr)
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
         for row in getattr(error, "table", ()):

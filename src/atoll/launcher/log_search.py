@@ -176,7 +176,7 @@ class LogSearch:
                 return poll
             if not self.run.state_now(SYNCER, engine.on).is_active or poll.silent_s > max_silent_s:
                 output = engine.logs(SYNCER, NUM_CRASH_LINES)
-                raise EngineError(f"it doesn't serve the model: {last_line(output)}", output)
+                raise EngineError(f"it doesn't serve the model: {last_line(output)}")
             time.sleep(max(POLL_S, engine.poll_s / 3))
 
     def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:

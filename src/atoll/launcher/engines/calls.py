@@ -29,6 +29,17 @@ class EngineError(ValueError):
         super().__init__(printable(message))
         self.output = printable(output)
         self.exit_code = exit_code
+        self.context = self.output.rstrip().splitlines()
+        """The lines of `output` to print above the message."""
+
+
+class CommandError(EngineError):
+    """A command has failed, and the message is the last line that it printed."""
+
+    def __init__(self, output: str, exit_code: int) -> None:
+        why = last_line(output) or f"a command has failed with code {exit_code}"
+        super().__init__(why, output, exit_code)
+        self.context = _split_last_line(self.output)[0]
 
 
 class NoModelError(EngineError):
@@ -44,6 +55,7 @@ class PartError(EngineError):
         """The names with their place, such as "site-a, site-b (ssh://me@box)"."""
         self.why = str(error)
         super().__init__(f"{self.who}: {self.why}", error.output, error.exit_code)
+        self.context = error.context
 
 
 class SeveralErrors(EngineError):
@@ -84,7 +96,12 @@ def last_line(text: str) -> str:
 
     If that line is a "fix:" hint, the line before it is included.
     """
-    lines = text.strip().splitlines()
+    return _split_last_line(text)[1]
+
+
+def _split_last_line(text: str) -> tuple[list[str], str]:
+    """The earlier lines, and the result of `last_line`."""
+    lines = text.strip().splitlines() or [""]
     if len(lines) > 1 and lines[-1].startswith("  fix: "):
         lines[-2:] = [f"{lines[-2]};{lines[-1][1:]}"]
-    return lines[-1].strip().removeprefix("atoll: ") if lines else ""
+    return lines[:-1], lines[-1].strip().removeprefix("atoll: ")

@@ -38,7 +38,7 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover
-from atoll.launcher.engines.calls import EngineError, call, last_line
+from atoll.launcher.engines.calls import CommandError, EngineError, call
 from atoll.launcher.engines.gpus import Gpus, share_gpus
 from atoll.launcher.node.part import PART, SCRIPT, STOP_S, Part, PartState
 from atoll.launcher.node.start_files import files_to_start
@@ -98,7 +98,7 @@ class Here(Engine):
             command, env=self._environment(part), capture_output=True, text=True, check=False
         )
         if done.returncode:
-            raise EngineError(last_line(done.stderr), done.stdout + done.stderr, done.returncode)
+            raise CommandError(done.stdout + done.stderr, done.returncode)
 
     def start(self, part: Part) -> None:
         part_folder = self._parts_folder / part.name

@@ -25,7 +25,7 @@ from typing import IO
 
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line
+from atoll.launcher.engines.calls import CALL_S, CommandError, EngineError, call, last_line
 from atoll.launcher.engines.chosen_folders import ChosenFolders
 from atoll.launcher.node.tunnel import SSH
 from atoll.launcher.scripts import function_call, one_line
@@ -123,5 +123,4 @@ class Shell:
                 fix = f"check that it is on, and that {command} reaches it"
             raise EngineError(f"can't log in to {self.login} ({why}): {fix}")
         if exit_code:
-            why = last_line(errors or output) or f"a command has failed with code {exit_code}"
-            raise EngineError(why, output + errors, exit_code)
+            raise CommandError(output + errors, exit_code)
