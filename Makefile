@@ -25,7 +25,7 @@ ifeq ($(MAKECMDGOALS)$(wildcard $(STAMP)),demo)
 STAMP := $(VENV)/.atoll-demo
 TOOLS :=
 endif
-EXTRAS := dev,browser,deepspeed,diffusers,docs,s3-server,hf,ignite,jax,lightning,plots,ray,sentences,trainers
+EXTRAS := dev,browser,deepspeed,diffusers,docs,s3-server,hf,ignite,jax,lightning,plots,ray,sentences,trainers,webdataset
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000

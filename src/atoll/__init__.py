@@ -26,6 +26,7 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.learner.adapter.site import Site as Site
     from atoll.learner.data import DataStream as DataStream
     from atoll.learner.dataloader.loaders import data_of as data_of
+    from atoll.learner.dataloader.sources import share as share
     from atoll.learner.errors import DataError as DataError
     from atoll.learner.errors import DriverDiedError as DriverDiedError
     from atoll.learner.errors import JoinError as JoinError
@@ -86,6 +87,7 @@ _PUBLIC: Final[dict[str, str]] = {
     "lr_lambda": "atoll.learner.learning_rate",
     "own_folder": "atoll.learner.adapter.own_files",
     "read_invite": "atoll.common.protocol.invite",
+    "share": "atoll.learner.dataloader.sources",
     "simulate": "atoll.simulator.training.run",
     "wrap": "atoll.learner.patching",
 }

@@ -34,6 +34,12 @@ Way = Literal[
 LOOPS: tuple[Way, ...] = ("sliced", "marked", "own_loop", "rl_loop")
 OWN_DATA: tuple[Way, ...] = ("own", "own_loop", "shards", "non_iid")
 
+LoaderKind = Literal[
+    "sampler",  # one DataLoader with a sampler
+    "paired",  # two of them, zipped, of which only the first may prefetch
+    "stream",  # an IterableDataset. A marked loop counts its steps, and others end with their data
+]
+"""What a plain loop reads."""
 Bug = Literal["ignores_sampler", "cannot_be_divided", "always_crashes", "hangs"]
 """What is wrong with the script at every site."""
 FaultKind = Literal[
@@ -90,6 +96,7 @@ class Case:
     """Whether Atoll can read a loop's length."""
     is_declared: bool = True
     """Whether own data is declared with `--data`. Otherwise the commands name it."""
+    loader: LoaderKind = "sampler"
     marks_batch: bool = False
     waits_for_model: bool = True
     """Whether a loop's last lines use the model, so that they wait for the run's end."""
@@ -127,6 +134,10 @@ class Case:
         )
         if self.way == "stream":
             data = Data(size, order="stream")
+        if self.loader == "stream":
+            data = Data(size, order="begun_stream", source=source)
+        if self.loader == "paired":
+            data = replace(data, num_loaders=2)
         if self.bug == "cannot_be_divided":
             data = Data()
         job = Job(data, self.accumulation, epochs=self.epochs, replicas=1)
@@ -144,6 +155,19 @@ class Case:
         """The steps that a plain loop really takes."""
         steps = replace(self, is_countable=True).plan_of(machine).job.steps
         return round(steps * (machine.quits_at or self.stops_at or 1))
+
+
+def with_any_loader(case: Case) -> Case:
+    """Let a plain loop read any kind of loader. This has dice of its own, so that the seeds which
+    have found bugs keep their meaning.
+    """
+    loader = random.Random(f"loader {case.seed}").choice(get_args(LoaderKind))
+    if case.way not in LOOPS or case.bug in ("ignores_sampler", "cannot_be_divided"):
+        return case
+    if loader == "stream":  # with other batch sizes, the sites would be stopped for their orders
+        size = case.machines[0].batch_size
+        case = replace(case, machines=tuple(replace(m, batch_size=size) for m in case.machines))
+    return replace(case, loader=loader)
 
 
 def draw(seed: int) -> Case:

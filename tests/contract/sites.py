@@ -7,12 +7,13 @@ and the `DataLoader`. Samples are numbers.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import lru_cache
-from itertools import count, islice
+from itertools import chain, count, islice
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,6 +23,7 @@ from atoll.common.protocol import site
 from atoll.common.watcher import Poll
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.batch_slices import WHOLE
 from atoll.core.learner.state import OVER, TRAINING
 from atoll.core.messages import RunProgress
 from atoll.core.outcomes import (
@@ -37,10 +39,11 @@ from atoll.core.outcomes import (
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
-from atoll.core.workload.dealing import LoaderState
+from atoll.core.workload.dealing import LoaderState, Order
 from atoll.core.workload.epoch_ends import Epochs
 from atoll.core.workload.order import EpochOrder
 from atoll.core.workload.slicer import Slicer
+from atoll.core.workload.stream_epoch import StreamEpoch
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.node.attempt import Attempt
 from atoll.launcher.node.endings import ExitReason, after_attempt, after_failure
@@ -57,6 +60,7 @@ from atoll.learner.dataloader.streams import StreamSeat
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import SiteSpec
 from contract.cases import FOR_EVER_S, LOOPS, MAX_ALONE_S, Case, Machine
+from contract.oracle import Broken
 
 if TYPE_CHECKING:
     from contract.play import JobWorld
@@ -101,7 +105,7 @@ class Loader:
         self._plan, self._run_progress, self._is_loop = plan, run_progress, case.way in LOOPS
         self._num_prefetched, self._dataset = machine.num_prefetched, machine.dataset
         self._channel, self.rows, self.seat = Channel(progress=run), None, None
-        self.inputs, self.slicer = Inputs("key", 1), Slicer(job, run_progress)
+        self.inputs, self.slicer = Inputs("key", 1), Slicer(job, assignment, run_progress, case.M)
         has_own_data = case.data in ("own", "non-iid")
         self._epochs = Epochs(
             job, assignment, run_progress, case.has_steps_option or has_own_data, 0.0
@@ -119,15 +123,26 @@ class Loader:
             batch_samples=size,
             start=0 if has_own_data else run.seat * (length // size) // case.M % (length // size),
             leases=self.rows,
+            seat=run.seat,
+            num_sites=case.M,
         )
         scripts = Shuffled(length, size, "the script's seed")
         self._queue: deque[list[int]] = deque()
         if self._is_loop:  # it has drawn these before it joined, and the first update is left out
             self._queue.extend(scripts.between(0, 1, 1 + machine.num_prefetched))
-            self.slicer.num_whole_steps = WHOLE_STEPS
+            self.slicer.num_whole_steps, self.slicer.num_trained = WHOLE_STEPS, 1
             self.inputs.prefetched_steps = 2 + machine.num_prefetched
-        self.slicer.num_prefetched = machine.num_prefetched
-        self._batches = self._dealt(first=len(self._queue) + self._is_loop)
+        num_undealt = len(self._queue) + self._is_loop
+        self._batches = self._dealt(self._hand, num_undealt)
+        self._paired: Iterator[Any] | None = None
+        if case.loader == "paired":
+            self._paired = chain(list(self._queue), self._dealt(replace(self._hand), num_undealt))
+        self._has_stream = case.loader == "stream"
+        if self._has_stream:  # it prefetches by itself, and ends if its script counts epochs
+            epochs = count() if case.way == "marked" else range(case.epochs)
+            self._queue, self._num_prefetched = deque(), 0
+            order = self._hand.own if case.way == "rl_loop" else self._hand.common  # its rollouts
+            self._batches = self._streamed(order, epochs, machine.num_prefetched)
         if case.bug == "ignores_sampler":
             own = (batch for epoch in count() for batch in scripts.between(epoch, 0, length))
             self._batches = (batch for _, batch in zip(self._batches, own, strict=False))
@@ -138,15 +153,44 @@ class Loader:
             samples = self.seat.samples_of(range(10**12))
             self._batches = iter(lambda: list(islice(samples, size)), [])
 
-    def _dealt(self, first: int) -> Iterator[Any]:
-        while True:
+    def _dealt(self, hand: LoaderState, first: int) -> Iterator[Any]:
+        for epoch in count():
             if self.rows is not None:
-                yield from self._hand.leased_epoch(first, self._epochs)
-            elif self._plan.assignment.reading == "sliced":
-                yield from self.slicer.epoch(self._hand, first)
+                yield from hand.leased_epoch(first, self._epochs)
+            elif self._plan.assignment.reading in ("sliced", "interleaved"):
+                yield from self.slicer.epoch(hand, epoch, epoch * hand.num_batches, first)
             else:
-                yield from self._hand.own_epoch(first)
+                yield from hand.own_epoch(first)
             first = 0
+
+    def _streamed(
+        self, order: Order, epochs: Iterable[int], num_prefetched: int
+    ) -> Iterator[list[int]]:
+        """As in `learner/dataloader/sources.py`. The loop has taken the first batch."""
+        num_taken = 1
+        for number in epochs:
+            is_first = number == 0
+            first_batch, num_whole = (0, 1 + num_prefetched) if is_first else (num_taken, 0)
+            epoch = StreamEpoch(self.slicer, first_batch, int(is_first), num_whole)
+            requested = deque([WHOLE] * num_prefetched * is_first)
+            for batch in order.between(number, int(is_first), math.inf):
+                while len(requested) <= num_prefetched:
+                    requested.append(epoch.slice_ahead(len(requested)))
+                own = list(requested.popleft().of(batch, 2))
+                if epoch.keeps_next():
+                    num_taken += 1
+                    yield own
+            if num_taken == first_batch:
+                epoch.keep_last()
+                num_taken += 1
+                yield own
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether a stream has no more batches. It reads one ahead for that, as accelerate does."""
+        if self._has_stream and not self._queue:
+            self._queue.extend(islice(self._batches, 1))
+        return self._has_stream and not self._queue
 
     def step(self) -> list[int]:
         """The samples of the next optimizer step."""
@@ -156,11 +200,13 @@ class Loader:
             while len(self._queue) <= self._num_prefetched:
                 self._queue.append(next(self._batches))
             batch = self._queue.popleft()
+            if self._paired is not None and next(self._paired) != batch:
+                raise Broken("paired loaders have different samples")
             self.inputs.see(torch.tensor([(self._dataset, sample) for sample in batch]))
             self._epochs.begin_batch()
             samples += batch
         self.inputs.end_step(str(self.seat.start if self.seat else self._hand.epoch))
-        self.slicer.stepped()
+        self.slicer.stepped(self._plan.assignment.accumulation)
         self._epochs.stepped(run.done)
         if self.seat is not None:
             self.seat.stepped(run)
@@ -169,6 +215,8 @@ class Loader:
     @property
     def received(self) -> Received:
         row = self.seat.position if self.seat else 0
+        if self._has_stream or (self._is_loop and self.slicer.takes_turns):
+            row = self.slicer.stream_position
         return self.inputs.received._replace(stream_position=row, sliced=self.slicer.progress)
 
 
@@ -418,6 +466,7 @@ class Site(LearnerNode):
             self._tell("trained")
         is_loop = case.way in LOOPS
         has_ended = self.step + 1 == case.loop_steps(self.machine) if is_loop else False
+        has_ended |= self.loader.is_exhausted
         if not is_loop and case.stops_at:
             has_ended = self.core.state.run.share_done >= case.stops_at
         if self.world.bug == "always_crashes" and self.step == (BUG_STEP if is_loop else 3):

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.core.job import BatchRule, Data, Job, RunRules, assign
+from atoll.core.job import PLACEHOLDER_RULES, BatchRule, Data, Job, RunRules, assign
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan, Remarks
 from atoll.core.scaling import Scaling
@@ -66,7 +66,7 @@ def test_rules(facts: dict[str, Any], rules: dict[str, Any], batch: str, reading
 
 
 def test_every_reason_for_a_whole_batch_has_words() -> None:
-    assert {*get_args(BatchRule)} - WHY_WHOLE.keys() == {"divided", "marked", "shortened", "alone"}
+    assert {*get_args(BatchRule)} - WHY_WHOLE.keys() == {"divided", "alone", *PLACEHOLDER_RULES}
 
 
 @pytest.mark.parametrize(

@@ -30,8 +30,8 @@ from trainers.verdict import judge
 
 TABLE_SITES = 2
 GET_SCRIPTS = (
-    "Clone huggingface/diffusers, huggingface/pytorch-image-models and karpathy/nanoGPT from "
-    "GitHub into one folder, and add SCRIPTS=FOLDER to the `make` command"
+    "Clone huggingface/diffusers, huggingface/pytorch-image-models, karpathy/nanoGPT and "
+    "karpathy/nanochat from GitHub into one folder, and add SCRIPTS=FOLDER to the `make` command"
 )
 
 
@@ -96,12 +96,14 @@ def try_row(row: Row, options: argparse.Namespace) -> bool:
     if not alone.has_learned:
         raise BrokenRowError(f"one machine hardly learns: {alone.untrained_loss} -> {alone.loss}")
     print(f"  training at {options.sites} sites")
-    together = player.together(options.sites, is_marked=not row.marks)
-    if row.marks:
-        if judge(alone, together)[0] != "stops with advice":
-            raise BrokenRowError(f"without its marks, it isn't stopped: {together.trouble}")
-        print(f"  without its marks: {together.trouble}\n  training with them")
-        together = player.together(options.sites)
+    if row.needs:
+        first_try = player.together(options.sites, late_site=None)
+        has_advice = not row.advice or row.advice.says in (first_try.trouble or "")
+        if judge(alone, first_try)[0] != "stops with advice" or not has_advice:
+            raise BrokenRowError(f"it isn't stopped with the right advice: {first_try.trouble}")
+        print(f"  first try: {first_try.trouble}\n  training with {row.needs}")
+    # Each run of a row has another late site.
+    together = player.together(options.sites, table.num_runs(row) % options.sites)
     verdict, _ = judge(alone, together)
     cells = table.cells_of(player, alone, together)
     for heading, cell in cells.items():
@@ -110,7 +112,7 @@ def try_row(row: Row, options: argparse.Namespace) -> bool:
         row.pins.write_text(player.environment.pins)
     is_pinned = row.pins.exists() and row.pins.read_text() == player.environment.pins
     if is_pinned and options.sites == TABLE_SITES:
-        table.write(cells)
+        table.record(row, cells)
     if verdict != row.expected:
         print(f"  expected: {row.expected}")
     return verdict == row.expected

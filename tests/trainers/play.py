@@ -54,7 +54,7 @@ class Player:
 
     def alone(self, rate: float) -> Alone:
         """One machine's run doesn't depend on Atoll, so it is only repeated if the row changes."""
-        folder, command = self._folder(f"alone-{rate:g}"), self._command(rate, is_marked=False)
+        folder, command = self._folder(f"alone-{rate:g}"), self._command(rate, is_advised=False)
         stamp, digest = folder / "trained", self._digest(command)
         if not stamp.exists() or stamp.read_text() != digest:
             self._prepare(folder)
@@ -68,12 +68,21 @@ class Player:
         before, after = json.loads((folder / "losses.json").read_text()).values()
         return Alone(self._received(folder), fmean(before), fmean(after), _noise(before, after))
 
-    def together(self, num_sites: int, is_marked: bool = True) -> Together:
-        folder = self._folder(f"{num_sites}-sites" + ("" if is_marked else "-unmarked"))
+    def together(self, num_sites: int, late_site: int | None) -> Together:
+        """With a `late_site`, this is the real trial: the user has followed Atoll's advice, that
+        site starts late, and another may be killed. Without, it is the user's first try.
+        """
+        row, is_advised = self.row, late_site is not None
+        folder = self._folder(f"{num_sites}-sites" + ("" if is_advised else "-first-try"))
         self._prepare(folder)
+        if is_advised and row.advice and row.advice.edit:
+            self._run_or_raise(folder, "edit", ["sh", "-ec", row.advice.edit])
         up = ["atoll", "up", "--name", "run", *["--site", "here"] * num_sites, "--"]
-        command = shlex.split(self._command(self.row.rate, is_marked))
+        command = shlex.split(self._command(row.rate, is_advised))
         variables = self._probing(folder, num_sites) | {"PROBE_STEP_S": str(STEP_S)}
+        if is_advised:
+            variables["PROBE_LATE_SITE"] = f"here-{late_site + 1}" if late_site else "here"
+            variables["PROBE_KILL_STEP"] = str(row.kill_step)
         try:
             code = self._run(folder, "up", [*up, *command], variables)
         finally:
@@ -87,20 +96,38 @@ class Player:
             return Together(num_sites, received, errors[0] if errors else last_words, has_advice)
         if down_code != 0:
             return Together(num_sites, received, _last_line(folder / "down.log"))
-        if len(saved) != num_sites:
+        if row.kill_step and not (folder / "killed").exists():
+            raise BrokenRowError(f"no site has got to step {row.kill_step}, to be killed")
+        if row.kill_step:  # a restarted loop is ended before it saves
+            saved = [
+                path for path in saved if not _is_of_site(path, (folder / "killed").read_text())
+            ]
+        if len(saved) < num_sites - bool(row.kill_step):
             return Together(num_sites, received, f"{len(saved)} sites have saved their model")
         if self._run(folder, "score", self._scoring(["run-model", *saved])) != 0:
             return Together(num_sites, received, _last_line(folder / "score.log"))
         exported, *own = map(fmean, json.loads((folder / "losses.json").read_text()).values())
         versions = json.loads((folder / "work/run-model/atoll.json").read_text())["versions"]
-        return Together(num_sites, received, None, False, exported, own, round(fmean(versions)))
+        return Together(
+            num_sites,
+            received,
+            None,
+            False,
+            exported,
+            own,
+            round(fmean(versions)),
+            row.own_rate_factor,
+        )
 
     def _folder(self, name: str) -> Path:
         return BUILD / "runs" / self.row.name / name
 
-    def _command(self, rate: float, is_marked: bool) -> str:
+    def _command(self, rate: float, is_advised: bool) -> str:
         command = self.row.command.replace("{rate}", f"{rate:f}".rstrip("0"))  # YAML needs a point
-        command = command if is_marked else fill_placeholders(command, 1)[0]
+        command = command if is_advised else fill_placeholders(command, 1)[0]
+        if is_advised and self.row.advice:
+            for old, new in self.row.advice.replace.items():
+                command = command.replace(old, new)
         return command.replace("{script}", f"{self.scripts}/{self.row.script}")
 
     def _digest(self, command: str) -> str:
@@ -177,6 +204,13 @@ class Player:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGTERM)
                 process.wait()
+
+
+def _is_of_site(path: str, site: str) -> bool:
+    """Whether a path is in a folder such as `out-here`, and not in `out-here-2`. A trainer's plain
+    `out` doesn't count, which is right: a restarted trainer does save the final model.
+    """
+    return any(part == site or part.endswith(f"-{site}") for part in Path(path).parts)
 
 
 def _noise(before: list[float], after: list[float]) -> float:

@@ -15,6 +15,19 @@ BUILD = HERE.parents[1] / "build" / "trainers"
 Verdict = Literal["works", "saves no time", "stops with advice", "fails", "silently wrong"]
 
 
+class Advice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """How a user follows the message with which Atoll stops a row's command."""
+
+    says: str
+    """Words that the message has to contain."""
+    summary: str
+    """For the table, after "works with"."""
+    edit: str = ""
+    """A shell command that edits the script."""
+    replace: dict[str, str] = {}
+    """Changes to the command."""
+
+
 class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The keys of a `row.toml`. A table `[variants.NAME]` in it is another row, with other values
     for some keys. The folder's other files are the user's: they are copied to the working folder.
@@ -38,8 +51,12 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     command: str
     """With `{rate}`, `{script}`, and `{site}` and marks as in `atoll up`. Without its marks, the
     command has to stop with advice."""
+    advice: Advice | None = None
+    """What else Atoll has to advise, before the row works."""
     rate: float
     """It should be one machine's best learning rate. `--tune` compares it with two others."""
+    own_rate_factor: float = 1.0
+    """The factor by which the script itself scales its learning rate for the divided batch."""
     env: dict[str, str] = {}
     gpus: int = 0
     """How many software GPUs a site has."""
@@ -49,12 +66,21 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """A pattern that matches what the trainer has saved, once for each site."""
     replaced: str = "nothing"
     """What differs from the example for lack of a GPU."""
+    kill_step: int = 0
+    """After this many steps, one site is killed with SIGKILL. The run should have one epoch:
+    a restarted site may catch up on an earlier one, and then there is no common last epoch."""
     expected: Verdict = "works"
 
     @property
     def marks(self) -> str:
         """Those in its command."""
         return " ".join(f"{{{kind}:{number}}}" for kind, number in placeholders_in(self.command))
+
+    @property
+    def needs(self) -> str:
+        """What the user has to add, for the table; empty if nothing."""
+        needs = [self.advice.summary if self.advice else "", self.marks and f"`{self.marks}`"]
+        return " and ".join(filter(None, needs))
 
     @property
     def file(self) -> Path:

@@ -1,16 +1,19 @@
 """The two tables in docs/trainers.md, and the brief one in the README.
 
-Each row of the suite replaces its own line in the first two. The third is made from the first.
+Each run of a row is recorded in `runs.json`, and replaces the row's line in the first two tables.
+That line has the range of all its runs with this version. The third table is made from the first.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from typing import TYPE_CHECKING
 
+import atoll
 import write_reference
-from trainers.row import HERE, all_rows
+from trainers.row import HERE, Row, all_rows
 from trainers.verdict import Alone, Together, judge, share_of_different
 
 if TYPE_CHECKING:  # it needs the extras, and the test of the README has none
@@ -18,13 +21,23 @@ if TYPE_CHECKING:  # it needs the extras, and the test of the README has none
 
 PAGE = HERE.parents[1] / "docs" / "trainers.md"
 README = HERE.parents[1] / "README.md"
-RESULTS = ("trainer", "result", "samples per site", "distinct samples", "gain: export / own files")
+RUNS = HERE / "runs.json"
+RESULTS = (
+    "trainer",
+    "result",
+    "runs",
+    "samples per site",
+    "distinct samples",
+    "gain: export / own files",
+)
 DETAILS = ("trainer", "versions", "example", "replaced", "samples", "loss alone", "rounds")
 LIBRARIES = ("transformers", "accelerate")
 """Their versions matter to Atoll as much as the trainer's."""
 LONGEST_REASON = 90
 IN_BRIEF = {
-    "works with": "works with one placeholder",
+    "works with `{": "works with one placeholder",
+    "works with `atoll.share`": "works with one more line, and one placeholder",
+    "works with half": "works if you split its files among the sites",
     "works": "works as it is",
     "**silently wrong**: the model is worse": "runs, but **its model is worse**",
 }
@@ -35,13 +48,14 @@ def cells_of(player: Player, alone: Alone, together: Together) -> dict[str, str]
     """A row's cells, by their headings. Shares are of one machine's result."""
     verdict, reason = judge(alone, together)
     result = f"**{verdict}**" if verdict == "silently wrong" else verdict
-    if player.row.marks:
-        result += f" with `{player.row.marks}`"
+    if player.row.needs:
+        result += f" with {player.row.needs}"
     if reason is not None:
         result += f": {reason[:LONGEST_REASON]}".replace("|", "/")
-    counts, num_rows = together.received.rows_by_site().values(), alone.received.num_rows
+    counts, num_rows = sorted(together.received.rows_by_site().values()), alone.received.num_rows
     cells = dict.fromkeys(RESULTS + DETAILS, "–") | {
         "trainer": player.row.title,
+        "runs": "1, with a kill" if player.row.kill_step else "1",
         "result": result,
         "versions": _versions(player),
         "example": player.row.example,
@@ -73,7 +87,39 @@ def _versions(player: Player) -> str:
     return ", ".join([own or "not from Git", *others])
 
 
-def write(cells: dict[str, str]) -> None:
+def _recorded() -> dict[str, list[dict[str, str]]]:
+    """The cells of each row's runs with this version of Atoll."""
+    return json.loads(RUNS.read_text()).get(atoll.__version__, {}) if RUNS.exists() else {}
+
+
+def num_runs(row: Row) -> int:
+    return len(_recorded().get(row.name, []))
+
+
+def record(row: Row, cells: dict[str, str]) -> None:
+    """Add a run to `runs.json`, and update the tables."""
+    runs = _recorded()
+    runs.setdefault(row.name, []).append({heading: cells[heading] for heading in RESULTS[1:]})
+    RUNS.write_text(json.dumps({atoll.__version__: runs}, indent=1, sort_keys=True) + "\n")
+    _write(cells | summary_of(runs[row.name]))
+
+
+def summary_of(runs: list[dict[str, str]]) -> dict[str, str]:
+    """The cells for several runs of one row: their worst result, and the range of each number."""
+    results = [run["result"] for run in runs]
+    worst = next((result for result in results if not result.startswith("works")), results[0])
+    if results.count(worst) < len(runs):
+        worst += f" ({results.count(worst)} of {len(runs)} runs)"
+    cells = {"result": worst, "runs": runs[-1]["runs"].replace("1", str(len(runs)))}
+    for heading in RESULTS[3:]:
+        texts = [run[heading] for run in runs if "%" in run[heading]] or ["–"]
+        numbers = zip(*(map(int, re.findall(r"(-?\d+)%", text)) for text in texts), strict=False)
+        ranges = (" to ".join(map(str, sorted({min(each), max(each)}))) for each in numbers)
+        cells[heading] = re.sub(r"-?\d+%", "{}%", texts[0]).format(*ranges)
+    return cells
+
+
+def _write(cells: dict[str, str]) -> None:
     lines = PAGE.read_text().split("\n")
     titles = [row.title for row in all_rows()]
     for headings in (RESULTS, DETAILS):
@@ -96,7 +142,7 @@ def readme() -> str:
         title, result, *_, gain = line.strip("| ").split(" | ")
         result = next((IN_BRIEF[start] for start in IN_BRIEF if result.startswith(start)), result)
         names.setdefault(result, []).append(title.partition(",")[0])
-        gains.setdefault(result, []).extend(map(int, re.findall(r"(-?\d+)% /", gain)))
+        gains.setdefault(result, []).extend(map(int, re.findall(r"-?\d+", gain.partition("/")[0])))
     table = [_line(("trainer", "result", "share of one machine's gain")), "|---|---|---|"]
     for result in sorted(names, key=lambda result: -len(names[result])):
         ends = sorted({min(gains[result]), max(gains[result])}) if gains[result] else []

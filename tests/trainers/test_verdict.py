@@ -54,6 +54,22 @@ def test_sites_with_the_same_order_are_found_although_many_epochs_cover_all_rows
     assert judge(alone, run_on(2 * ROWS, 2 * ROWS)) == ("silently wrong", "samples are missed")
 
 
+def test_run_with_a_quarter_of_the_rows_does_not_work_although_the_task_forgives_it() -> None:
+    alone = replace(ALONE, received=Received([Process("alone", 4 * ROWS, FALLING)]))
+    assert judge(alone, GOOD) == ("silently wrong", "the run is shorter than its config")
+
+
+def test_table_has_the_range_of_all_runs_and_the_worst_result() -> None:
+    good = dict(
+        zip(table.RESULTS[1:], ("works", "1", "45% + 55%", "99%", "96% / 97%"), strict=True)
+    )
+    bad = good | {"result": "**silently wrong**", "gain: export / own files": "89% / 97%"}
+    assert [*table.summary_of([good, bad, good]).values()] == [
+        "**silently wrong** (1 of 3 runs)",
+        *("3", "45% + 55%", "99%", "89 to 96% / 97%"),
+    ]
+
+
 def test_every_row_is_pinned_and_in_the_table() -> None:
     page = (HERE.parents[1] / "docs/trainers.md").read_text().replace("**", "")
     for row in all_rows():

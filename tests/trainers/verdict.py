@@ -12,7 +12,7 @@ from trainers.received import Received
 from trainers.row import Verdict
 
 LEAST_SHARE = 0.9
-"""Of one machine's gain, and of its different rows."""
+"""Of one machine's gain, of its rows, and of its different rows."""
 MOST_ROWS = 1.15
 """All sites together, as a share of one machine's rows."""
 EARLY_SHARE = 0.25
@@ -59,6 +59,8 @@ class Together:
     saved_losses: list[float] = field(default_factory=list)
     """Of what the trainer has saved at each site."""
     num_rounds: int = 0
+    own_rate_factor: float = 1.0
+    """The factor by which the script itself has scaled its learning rate."""
 
 
 def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
@@ -74,9 +76,11 @@ def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
         return "saves no time", None
     if share_of_different(alone, together) < LEAST_SHARE:
         return "silently wrong", "samples are missed"
+    if together.received.num_rows < LEAST_SHARE * alone.received.num_rows:
+        return "silently wrong", "the run is shorter than its config"
     if together.received.num_rows > MOST_ROWS * alone.received.num_rows:
         return "silently wrong", "the run is longer than its config"
-    reference = alone.received.processes[0].rates
+    reference = [together.own_rate_factor * rate for rate in alone.received.processes[0].rates]
     processes = together.received.processes
     # A site that came late has only seen the schedule's end.
     least_steps = LEAST_SHARE * max(len(process.rates) for process in processes)

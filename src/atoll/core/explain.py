@@ -57,24 +57,27 @@ def explain(problem: problems.Problem, to: Audience) -> str:
                 "them the same files, and a seed for any split or shuffle. If the difference "
                 f"doesn't matter, {_set_data('same', to)}"
             )
-        case problems.SameBatches(first, second):
-            how = {
-                "up": ": {site} in the command becomes the site's name, and a site can add "
-                "arguments, as in --site 'here --seed 2'",
-                "run": ": {site} in the command becomes the site's name",
-                "python": "",
-            }[to.started_by]
+        case problems.SameBatches(first, second, suggestion):
+            how = "" if to.started_by == "python" else " ({site} in the command is the site's name)"
+            fix = f"{suggestion}. Or give" if suggestion else "Give"
             return (
                 f"{first} and {second} train on the same batches, in an order that Atoll can't "
-                f"change. Give each site its own files, or its own seed if it shuffles{how}. "
-                f"{_allow_duplicate_work(to)}"
+                f"change. {fix} each site its own part of the data{how}. If the script draws its "
+                f"samples at random, a seed for each site is enough. {_allow_duplicate_work(to)}"
             )
-        case problems.SameStream():
+        case problems.OtherOrder(first, second):
             return (
-                "the sites would read the same samples, because Atoll can't divide a stream that a "
-                "loop has begun to read. Give the loader to `atoll.attach` in the script. Or give "
-                "each site its own part of the stream, write the script's steps as a placeholder "
-                f"such as {{length:2000}}, and {_set_data('own', to)}"
+                f"{first} and {second} read their stream in different orders, so dividing it would "
+                "miss some samples and train others twice. Give its shuffle and its augmentations "
+                "a fixed seed, and give the sites the same files, batch size, and numbers of "
+                f"workers and GPUs. If each site is meant to have its own data, "
+                f"{_set_data('own', to)}. {_allow_duplicate_work(to)}"
+            )
+        case problems.ShortenedTwice():
+            return (
+                "Atoll divides each epoch of this stream among the sites, so {length:N} on its "
+                "epochs or samples would make the run too short. Write the command without "
+                "placeholders"
             )
         case problems.SavesNoTime(because, suggestion):
             start = "In the command, write"

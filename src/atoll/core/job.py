@@ -36,6 +36,7 @@ from typing import Literal
 
 from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders, division_of
 from atoll.core.settings import LARGEST_BUDGET, Training
+from atoll.core.sketches import Sketch
 
 MIN_SLICE_SAMPLES = 2
 """With one sample, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
@@ -45,6 +46,7 @@ HowDivided = Literal[
     "sliced",  # the site trains on a slice of every batch
     "marked",  # a `{batch:N}` placeholder has divided the batch
     "shortened",  # a `{length:N}` placeholder has divided a loop's length
+    "shared",  # `atoll.share` has divided the data with which a loop ends
 ]
 """The ways to divide a job's work among the sites."""
 WhyWhole = Literal[
@@ -57,13 +59,14 @@ WhyWhole = Literal[
     "own_length",  # the user has given the run a length, so the run stops the loop
     "guest",  # the site is untrusted
     "no_loader",  # the loop has no loader whose batches Atoll can slice
+    "collated",  # the loop's stream yields finished batches, which can't be sliced
     "too_small",  # the batch is too small for two slices
 ]
 """The reasons why a site keeps its whole batch."""
 BatchRule = Literal[HowDivided, WhyWhole]
 """One or the other, for one site. The values are stored in the run's log."""
-PLACEHOLDER_RULES: tuple[BatchRule, ...] = ("marked", "shortened")
-"""The rules under which only placeholders divide the work."""
+PLACEHOLDER_RULES: tuple[BatchRule, ...] = ("marked", "shortened", "shared")
+"""The rules under which each site's loop is only its own part of the work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +79,10 @@ class Data:
     """The batches that one process reads in an epoch."""
     num_rows: int = 0
     """The number of samples in the dataset."""
-    order: Literal["unknown", "indexed", "stream", "begun_stream"] = "unknown"
+    order: Literal["unknown", "indexed", "stream", "begun_stream", "shared"] = "unknown"
     """`indexed` if a sampler chooses the samples of each batch, so that the run can distribute the
-    batches. A `stream` can only be read in order. If a loop is already reading the stream, it is a
-    `begun_stream`, which can't be divided."""
+    batches. A `stream` can only be read in order. If an unedited loop is already reading it, it is
+    a `begun_stream`, and if the script has passed it to `atoll.share`, it is `shared`."""
     digest: str = ""
     """A hash of the dataset's size and a few samples. Empty for a stream, and for samples that
     Atoll can't read."""
@@ -87,6 +90,16 @@ class Data:
     """False if reading those samples again gave another digest, as with some augmentations."""
     source: str = ""
     """A digest of how the command names its data. `atoll up` and `atoll run` fill it in."""
+    sketch: Sketch = ()
+    """Describes the samples of `digest` without their rounding errors. For an unedited loop's
+    stream, it describes the first batch."""
+    num_loaders: int = 1
+    """How many loaders a step reads. The other fields describe the one with the smallest batch."""
+
+    @property
+    def is_loop_stream(self) -> bool:
+        """Whether this is an unedited loop's stream, which is divided batch by batch."""
+        return self.order in ("begun_stream", "shared")
 
     def samples_in_batch(self, replicas: int) -> float:
         """How many samples one batch of all `replicas` processes uses up. If the sampler packs or
@@ -127,6 +140,9 @@ class Job:
     """Whether this is a plain loop, whose length Atoll can't change. Then `steps` may be an
     estimate. Unless the user has given the run a length, the run waits for the loop's own end, and
     the site trains on a slice of every batch if it can."""
+    counts_steps: bool = False
+    """For a plain loop over `shared` data: whether it takes a fixed number of steps. Otherwise it
+    ends with its data."""
     least_rows: int = MIN_SLICE_SAMPLES
     """The fewest samples that such a slice may have."""
     learning_rate: float = 0.0
@@ -188,17 +204,20 @@ class Assignment:
     steps: int = 0
     """The steps that this site would take if no other site helped. The run usually ends sooner."""
     batch: BatchRule = "alone"
-    """How the work is divided (`divided`, `sliced`, or by a placeholder: `marked` and `shortened`),
-    or else why the batch stays whole."""
+    """How the work is divided (`divided`, `sliced`, or by a placeholder: `marked` and `shortened`,
+    or by `atoll.share`: `shared`), or else why the batch stays whole."""
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
     """How `Site.share` keeps the sites from reading the same samples. `own`: each site has its own
     order. `leased`: the run hands out batches. `interleaved`: each site takes every n-th sample of
-    a stream, for n sites. `sliced`: each site takes a slice of every batch."""
+    a stream, for n sites, or in an unedited loop every n-th batch. `sliced`: each site takes a
+    slice of every batch."""
     scales_rate: bool = True
     """Whether the run may scale the learning rate. It only does so for a fine-tune."""
     ends_itself: bool = False
     """Whether the run waits for the loop's own end. Otherwise the run ends the loop. This is
     `Job.ends_itself`, except that it is False if the user has given the run a length."""
+    is_shortened_twice: bool = False
+    """Whether a placeholder has shortened a stream that taking turns would shorten again."""
 
 
 def assign(job: Job, run: RunRules) -> Assignment:
@@ -215,6 +234,7 @@ def assign(job: Job, run: RunRules) -> Assignment:
         reading=_reading(job, rule),
         scales_rate=job.training == "supervised",
         ends_itself=job.ends_itself and not run.has_length,
+        is_shortened_twice=job.data.is_loop_stream and run.placeholders.shortens_data,
     )
 
 
@@ -267,11 +287,15 @@ def _reading(job: Job, rule: BatchRule) -> Literal["own", "leased", "interleaved
         return "sliced"
     # A loop does only a part of the work if the run stops it, or a placeholder has divided it.
     # A loop that does all the work anyway may as well keep its own order.
-    is_partial_loop = rule in ("own_length", *PLACEHOLDER_RULES) and job.data.num_batches > 0
-    can_lease = job.data.order == "indexed" and job.data.num_rows != 0
-    if can_lease and (is_partial_loop or not job.ends_itself):
+    data, is_partial_loop = job.data, rule in ("own_length", *PLACEHOLDER_RULES)
+    # Leases are for one sampler. They would separate the batches of paired loaders.
+    needs_turns = data.is_loop_stream or data.num_loaders > 1
+    if data.order == "shared" or (is_partial_loop and needs_turns):
+        return "interleaved"
+    can_lease = data.order == "indexed" and data.num_rows != 0
+    if can_lease and ((is_partial_loop and data.num_batches > 0) or not job.ends_itself):
         return "leased"
-    return "interleaved" if job.data.order == "stream" else "own"
+    return "interleaved" if data.order == "stream" else "own"
 
 
 def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
@@ -305,10 +329,14 @@ def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
         return "guest"
     if run.placeholders.is_shortened or run.placeholders.division > 1:
         return "shortened" if run.placeholders.is_shortened else "marked"
+    if job.data.order == "shared" and not job.counts_steps:
+        return "shared"
     if not run.divide_batch:
         return "turned_off"
     if job.training == "reinforcement":
         return "reinforcement"
-    if job.data.order != "indexed":
+    if job.data.is_loop_stream and not job.data.batch_size:
+        return "collated"
+    if job.data.order not in ("indexed", "begun_stream"):
         return "no_loader"
     return "sliced" if job.data.batch_size >= 2 * job.least_rows else "too_small"

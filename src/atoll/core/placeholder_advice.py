@@ -22,7 +22,9 @@ _OPTION = re.compile(r"[-+]*(?:\w+\.)*([\w-]+)")
 """Captures an option's bare name: `max_steps` in `--train.max_steps`."""
 # Common names of options, by what they set.
 BATCH = re.compile(r".*accum.*|(global_|train_|per_device_train_|total_)?batch(_size)?|b|bs")
-STEPS = re.compile(r"((max|num|n|total|train|training)_)*(steps|iters|iterations)(_per_epoch)?")
+STEPS = re.compile(
+    r"((max|num|n|total|train|training)_)*(steps|iters|iterations|updates)(_per_epoch)?"
+)
 EPOCHS = re.compile(r"((max|num|n|total|train|training)_)*epochs")
 SCHEDULE = re.compile(r".*(warmup|decay|cooldown)_(steps|iters|epochs)|eval_interval")
 
@@ -65,6 +67,11 @@ def _best_batch(options: Sequence[_Option], num_sites: int) -> _Option | None:
     batches = [option for option in options if BATCH.fullmatch(option.name) and option.number]
     batches.sort(key=lambda each: (division_of(each.number, num_sites), "accum" in each.name))
     return batches[-1] if batches and division_of(batches[-1].number, num_sites) > 1 else None
+
+
+def counts_steps(words: Sequence[str]) -> bool:
+    """Whether a command has an option for its number of steps."""
+    return any(STEPS.fullmatch(option.name) for option in _options_in(words))
 
 
 def for_loop(words: Sequence[str], num_sites: int) -> str:

@@ -36,6 +36,8 @@ _INTERVAL_OPTION = re.compile(
     r"(.*[-_])?(warmup|decay|cooldown|log|eval|save|checkpoint|every|interval).*"
 )
 """The names of options that count steps, but don't set the loop's length."""
+_DATA_OPTION = re.compile(r".*(epochs|samples)")
+"""The names of options that say how much data a loop reads, and not how many steps it takes."""
 
 
 class Placeholders(NamedTuple):
@@ -47,6 +49,8 @@ class Placeholders(NamedTuple):
     """The number that `{batch:N}` has become; 0 without that placeholder."""
     is_shortened: bool = False
     """Whether a `{length:N}` has made the loop shorter."""
+    shortens_data: bool = False
+    """Whether it has done so by lowering the number of epochs or samples."""
 
     def to_text(self) -> str:
         """These values as text, for an environment variable."""
@@ -55,8 +59,8 @@ class Placeholders(NamedTuple):
     @classmethod
     def from_text(cls, text: str) -> Placeholders:
         """Read what `to_text` wrote. Empty text means no placeholders."""
-        division, batch, is_shortened = map(int, (text or "1,0,0").split(","))
-        return cls(division, batch, bool(is_shortened))
+        division, batch, *flags = map(int, (text or "1,0").split(","))
+        return cls(division, batch, *map(bool, flags))
 
 
 NO_PLACEHOLDERS = Placeholders()
@@ -98,11 +102,16 @@ def _is_misspelled(name: str, rest: str) -> bool:
     return is_typo or name.lower() in MISTAKEN_KINDS
 
 
+def _options_with_length(command: str) -> list[str]:
+    """The name of each option whose value is a `{length:N}`."""
+    return re.findall(r"([\w-]*)[ =']*\{length:[0-9]+\}", command)
+
+
 def _check_length_has_placeholder(command: str) -> None:
     """Raise if `{length:N}` is only on intervals, such as the warm-up. Every site would then still
     do all of the steps.
     """
-    options = re.findall(r"([\w-]*)[ =]*\{length:[0-9]+\}", command)
+    options = _options_with_length(command)
     if options and all(_INTERVAL_OPTION.fullmatch(option) for option in options):
         raise SettingsError(
             f"{{length:N}} is only on {options[0]}, so the loop wouldn't get shorter: mark its "
@@ -121,13 +130,17 @@ def fill_placeholders(command: str, num_sites: int) -> tuple[str, Placeholders]:
         _check_length_has_placeholder(command)
         if division == 1:
             _check_all_have_effect(found, num_sites)
+    lengths = [
+        name for name in _options_with_length(command) if not _INTERVAL_OPTION.fullmatch(name)
+    ]
     is_shortened = False
     for kind, number in found:
         per_site = number // division if kind == "batch" else ceil_div(number * division, num_sites)
         if kind == "length" and per_site < number:
             is_shortened = True
         command = command.replace(f"{{{kind}:{number}}}", str(per_site))
-    return command, Placeholders(division, batch // division, is_shortened)
+    shortens_data = is_shortened and any(map(_DATA_OPTION.fullmatch, lengths))
+    return command, Placeholders(division, batch // division, is_shortened, shortens_data)
 
 
 def _check_all_have_effect(found: list[tuple[str, int]], num_sites: int) -> None:

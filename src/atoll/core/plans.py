@@ -25,7 +25,7 @@ class Remarks:
     files: str = ""
     """What is special about the files that the site writes."""
     advice: str = ""
-    """Which placeholders the site's command should have (`placeholders.py`)."""
+    """What the site's command or script should have: placeholders, or `atoll.share`."""
     rate_ceiling: float = 0.0
     """A copy of the site's learning-rate ceiling (`learner/scaled_steps.py`), so that the summary
     can show the peak learning rate; 0 if there is no ceiling."""
@@ -68,7 +68,9 @@ class Plan:
         if "plan" not in record:
             return None
         plain = json.loads(record["plan"])
-        job = Job(**plain["job"] | {"data": Data(**plain["job"]["data"])})
+        data = plain["job"]["data"]
+        data = Data(**data | {"sketch": tuple(data.get("sketch", ()))})
+        job = Job(**plain["job"] | {"data": data})
         dataset = Dataset(**plain.get("dataset", {}))
         return cls(job, Assignment(**plain["assignment"]), Remarks(**plain["remarks"]), dataset)
 

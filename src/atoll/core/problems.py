@@ -48,11 +48,21 @@ class SameBatches:
 
     first: str
     second: str
+    suggestion: str = ""
+    """A site's own suggestion for its script; empty if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
-class SameStream:
-    """Sites would read the same samples from a stream that Atoll can't divide."""
+class OtherOrder:
+    """Two sites divide a stream, but don't read it in the same order."""
+
+    first: str
+    second: str
+
+
+@dataclass(frozen=True, slots=True)
+class ShortenedTwice:
+    """A placeholder has lowered the epochs or samples of a stream at which the sites take turns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +196,8 @@ Problem = (
     NoLength
     | OtherData
     | SameBatches
-    | SameStream
+    | OtherOrder
+    | ShortenedTwice
     | SavesNoTime
     | UnevenLoops
     | SitesMissing

@@ -12,8 +12,22 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
+from atoll.core.sketches import Sketch
+
 WINDOW_BATCHES = 16
 """With eight different batches, two shuffles agree by chance less than once in 40,000."""
+MOST_TENSORS, MOST_STREAMS = 12, 4
+"""How many of a model's inputs, and of a loop's streams, are compared."""
+
+
+class StreamWindow(NamedTuple):
+    """A sketch of one window of a stream, before the site has cut its slices out of it."""
+
+    number: int
+    """Which of the loop's streams it is."""
+    window: int
+    """The window's first batch, counted from the stream's start."""
+    sketch: Sketch
 
 
 class Sliced(NamedTuple):
@@ -41,13 +55,17 @@ class Received(NamedTuple):
     window: int = 0
     """The first batch of the window that `checksum` covers."""
     checksum: str = ""
-    """The keyed checksum of the latest window; empty if there is none yet."""
+    """The keyed checksum of the model's main input in the latest window; empty if there is none."""
     stream_position: int = 0
     """How far the site has read in its stream, if it has one (`workload/seats.py`)."""
     skipped: int = 0
     """How many steps in a row a GradScaler has skipped (`method/stalls.py`)."""
     sliced: Sliced | None = None
     """None unless the loop trains on slices of its batches (`workload/slices.py`)."""
+    input_checksums: tuple[str, ...] = ()
+    """The checksum of each input that has varied between that window's batches."""
+    stream_windows: tuple[StreamWindow, ...] = ()
+    """The latest window of each stream that a plain loop reads."""
 
 
 NOTHING = Received()

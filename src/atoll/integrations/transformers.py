@@ -41,7 +41,6 @@ from pathlib import Path
 from typing import Any
 
 from accelerate.optimizer import AcceleratedOptimizer
-from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import DataLoader
@@ -112,6 +111,9 @@ class AtollCallback(TrainerCallback):
         options: atoll.SiteOptions | None = None,
     ):
         self._site = atoll.Site(invite, name, options, LIBRARY)
+        self._trainer: Any = None
+        """The Trainer. Its model and arguments are used instead of those that come with each event,
+        because SetFit passes other objects there."""
         self._trainer_to_reschedule: Any = None
         """The Trainer, which can create a new scheduler when the run's length changes. None if the
         script has supplied its own scheduler."""
@@ -141,6 +143,7 @@ class AtollCallback(TrainerCallback):
         # After running out of memory, the Trainer calls this again. Start from its own arguments.
         self._undo.close()
         check_names(trainer)
+        self._trainer = trainer
         values = loop_values_for(args)
         if type(values) is not tuple:
             raise LIBRARY.changed("set_initial_training_values doesn't return a tuple")
@@ -215,7 +218,6 @@ class AtollCallback(TrainerCallback):
         args: TrainingArguments,
         state: TrainerState,
         control: TrainerControl,
-        model: nn.Module,
         optimizer: Optimizer,
         lr_scheduler: LRScheduler,
         train_dataloader: DataLoader[Any],
@@ -227,11 +229,12 @@ class AtollCallback(TrainerCallback):
             logging.getLogger("atoll").setLevel(logging.INFO)
         if (state.num_train_epochs, state.max_steps) != (ENDLESS_EPOCHS, self._config_steps):
             raise LIBRARY.changed("its loop doesn't follow set_initial_training_values")
+        model = self._trainer.callback_handler.model
         self._site.join(
             model,
             optimizer,
             steps_done=state.global_step,
-            folder=args.output_dir,
+            folder=self._trainer.args.output_dir,
             tokenizer=processing_class,
         )
         self._site.watch(model)  # counts the tokens that go into it
@@ -270,20 +273,21 @@ class AtollCallback(TrainerCallback):
             is_stopped_by_signal = not self.learner.why_over  # such as SIGTERM
             if not is_stopped_by_signal:
                 # Evaluate and save, as the Trainer does after its own last step.
+                args = self._trainer.args
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
         state.epoch = self._site.epoch or state.epoch
-        self._pause_if_needed(args, control)
+        self._pause_if_needed(control)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
         """The Trainer may also evaluate or save after an epoch."""
-        self._pause_if_needed(args, control)
+        self._pause_if_needed(control)
 
-    def _pause_if_needed(self, args: TrainingArguments, control: TrainerControl) -> None:
+    def _pause_if_needed(self, control: TrainerControl) -> None:
         """Swap in the merged model if the Trainer is about to evaluate or save."""
-        may_load_best = control.should_training_stop and args.load_best_model_at_end
+        may_load_best = control.should_training_stop and self._trainer.args.load_best_model_at_end
         if control.should_evaluate or control.should_save or may_load_best:
             self._site.pause("evaluation" if control.should_evaluate else "saving")
 
@@ -298,7 +302,7 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Tell the run which checkpoint is the best."""
         if state.best_model_checkpoint and state.best_metric is not None:
-            loss = -state.best_metric if args.greater_is_better else state.best_metric
+            loss = -state.best_metric if self._trainer.args.greater_is_better else state.best_metric
             self._site.note_best(state.best_model_checkpoint, loss)
 
     def on_log(
@@ -323,7 +327,7 @@ class AtollCallback(TrainerCallback):
         if not self.learner.why_over:
             text = "%s: the Trainer stopped after %d steps, but the run is only %.0f%% complete"
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
-        best = state.best_model_checkpoint if args.load_best_model_at_end else None
+        best = state.best_model_checkpoint if self._trainer.args.load_best_model_at_end else None
         self._site.close(keep_weights=bool(best))
         self._undo.close()
         if best:

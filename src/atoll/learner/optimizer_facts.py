@@ -87,8 +87,11 @@ def rate_of(optimizer: Optimizer) -> float:
 
 
 def has_state(optimizers: Sequence[Optimizer]) -> bool:
-    """Whether an optimizer has taken a step. Some, such as Adagrad, have state before that."""
-    states = [state for optimizer in optimizers for state in optimizer.state.values()]
+    """Whether the last optimizer has taken a step. Some, such as Adagrad, have state before that.
+
+    In an unedited loop, the other optimizers step before the site joins.
+    """
+    states = [state for optimizer in optimizers[-1:] for state in optimizer.state.values()]
     return any(not isinstance(state, dict) or float(state.get("step", 1)) > 0 for state in states)
 
 

@@ -6,11 +6,18 @@ import os
 import random
 import secrets
 import sys
+from typing import TYPE_CHECKING
+from zlib import crc32
 
 import torch
 
 from atoll.common.protocol import site
-from atoll.learner.membership import Membership
+
+if TYPE_CHECKING:  # `atoll run` imports this file into every process
+    from atoll.learner.membership import Membership
+
+_has_forgotten = False
+"""Whether `forget_common_seed` has reseeded this process."""
 
 
 def seed_process(membership: Membership, incarnation: int) -> None:
@@ -33,8 +40,27 @@ def forget_common_seed() -> None:
     `atoll run` starts all processes with the same seed, so that every site prepares the same
     dataset. After this call they draw different numbers again, as they would without Atoll.
     """
-    if str(torch.initial_seed()) == os.environ.get(site.SEED):
+    global _has_forgotten
+    if _has_common_seed():
+        _has_forgotten = True
         torch.manual_seed(secrets.randbits(63))
         random.seed()
         if "numpy" in sys.modules:
             sys.modules["numpy"].random.seed()
+
+
+def seeds_of_script() -> tuple[str, str, str]:
+    """Seeds for Python, NumPy and torch that are the same at all sites. They differ between a
+    site's processes if the script's own random numbers would.
+    """
+    if _has_forgotten or _has_common_seed():
+        seed = f"{os.environ[site.SEED]}/{os.environ.get('RANK', '0')}"
+        return seed, seed, seed
+    numpy = sys.modules["numpy"].random.get_state()
+    # Only a site that trains on CPUs draws from torch's generator for dropout, so take its seed.
+    return str(random.getstate()), f"{crc32(numpy[1])}/{numpy[2]}", str(torch.initial_seed())
+
+
+def _has_common_seed() -> bool:
+    """Whether torch still has the seed from `atoll run`, and not one from the script."""
+    return str(torch.initial_seed()) == os.environ.get(site.SEED)

@@ -6,13 +6,17 @@ from dataclasses import replace
 from itertools import count
 from typing import Any
 
+import pytest
+
 from atoll.core import events as ev
 from atoll.core.job import Data, Job
 from atoll.core.messages import LearnerReport
-from atoll.core.received import Received
+from atoll.core.received import Received, StreamWindow
+from atoll.core.workload.batch_check import MAY_COUNT_SAMPLES
 from core.workload.test_length import REEFS, Run
 
 NUMBERS = count(2)
+STREAM_LOOP = Job(Data(8, order="begun_stream"), ends_itself=True)
 
 
 def report(run: Run, name: str, checksum: str = "", sample: int = 0, **more: Any) -> None:
@@ -97,3 +101,32 @@ def test_work_of_a_life_that_ended_unheard_counts_as_trained() -> None:
     report(run, "a")
     status = run.core.status()
     assert status["trained"] == 96 and "256 samples at a" in status["findings"][0]
+
+
+def test_batches_only_count_as_different_if_every_varying_input_is() -> None:
+    run = joined("ab")
+    for name, main in zip("ab", ("reef", "moor"), strict=True):
+        report(run, name, received=Received(128, 8, 0, main, input_checksums=(main, "noise")))
+    assert not stopped(run) and "is unknown" in run.core.status()["findings"][1]
+
+
+@pytest.mark.parametrize(
+    ("sketch", "settings", "refused"),
+    [
+        ((5.0, 1.002), {}, ""),  # one field agrees, up to rounding
+        ((5.0, 2.0), {}, "other_order"),
+        ((5.0, 2.0), {"data": "own"}, ""),
+        ((5.0, 2.0), {"allow_duplicate_work": True}, ""),
+    ],
+)
+def test_streams_have_to_agree(sketch: Any, settings: dict[str, Any], refused: str) -> None:
+    run = joined("ab", STREAM_LOOP, **settings)
+    for name, own in zip("ab", ((3.0, 1.0), sketch), strict=True):
+        report(run, name, received=Received(stream_windows=(StreamWindow(0, 0, own),)))
+    assert [news.refused for news in run.news.values()] == [refused] * 2
+
+
+def test_summary_says_what_slices_do_to_a_loop_that_counts_samples() -> None:
+    assert MAY_COUNT_SAMPLES in joined("ab", STREAM_LOOP).core.status()["findings"]
+    counted = joined("ab", replace(STREAM_LOOP, steps=200))
+    assert MAY_COUNT_SAMPLES not in counted.core.status()["findings"]

@@ -66,8 +66,10 @@ class Scripts(Payload):
         )
 
     def start(self, learner: str) -> None:
-        slicer = Slicer(self.plans[learner].job, lambda: self.run[learner].core.state.run)
-        self._readers[learner] = slicer, slicer.epoch(LoaderState(self, self, 10**6, 32, 0), 0)
+        plan = self.plans[learner]
+        slicer = Slicer(plan.job, plan.assignment, lambda: self.run[learner].core.state.run)
+        batches = slicer.epoch(LoaderState(self, self, 10**6, 32, 0), 0, 0, 0)
+        self._readers[learner] = slicer, batches
 
     def metrics(self, learner: str) -> dict[str, float]:
         return {LEARNING_RATE_METRIC: 1 - self.run[learner].step / NUM_STEPS}

@@ -59,12 +59,21 @@ def test_these_go_on(other: Job, rules: dict[str, Any], run: dict[str, Any]) -> 
 
 
 @pytest.mark.parametrize(
-    "marks", [Placeholders(), Placeholders(2, 1), Placeholders(is_shortened=True)]
+    ("batch_size", "marks", "refusal"),
+    [
+        (8, Placeholders(), ""),
+        (0, Placeholders(), "its stream yields finished batches"),
+        (0, Placeholders(2, 1), ""),
+        (0, Placeholders(is_shortened=True), ""),
+        (0, Placeholders(is_shortened=True, shortens_data=True), "would make the run too short"),
+    ],
 )
-def test_loop_over_a_stream_needs_data_of_its_own_whatever_its_marks(marks: Placeholders) -> None:
-    job, rules = with_data(NO_LOADER, order="begun_stream"), RunRules(2, placeholders=marks)
-    one, other = refusals(job, job, rules)
-    assert one == other and "can't divide a stream" in one
+def test_loop_over_a_stream_needs_slices_or_fewer_steps_or_data_of_its_own(
+    batch_size: int, marks: Placeholders, refusal: str
+) -> None:
+    job = with_data(NO_LOADER, order="begun_stream", batch_size=batch_size)
+    rules = RunRules(2, placeholders=marks)
+    assert [refusal in text for text in refusals(job, job, rules)] == [True, True] * bool(refusal)
     assert not refusals(job, job, rules, data="own")
 
 

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
+from typing import Any
 
+import pytest
 import torch
 
+from atoll.core.received import Received
 from atoll.learner.adapter.inputs import Inputs
 
 DICE = torch.Generator().manual_seed(0)
@@ -64,3 +68,33 @@ def test_rows_are_counted_for_all_processes() -> None:
             inputs.see(batch)
         inputs.end_step()
     assert inputs.received[:2] == (26, 24)
+
+
+def received_of(batches: Iterable[object]) -> Received:
+    inputs = Inputs("key", replicas=1)
+    for batch in islice(batches, 16):
+        inputs.see(batch)
+        inputs.end_step()
+    return inputs.received
+
+
+def test_hidden_state_does_not_mask_the_same_samples() -> None:
+    ours, theirs = (received_of((x, torch.rand(2, 4, 8)) for x in TOKENS) for _ in "ab")
+    assert ours.checksum == theirs.checksum and ours.input_checksums != theirs.input_checksums
+
+
+@pytest.mark.parametrize("name", ["attention_mask", "position_ids", "labels", "noise", "z"])
+def test_same_masks_labels_or_noise_are_not_the_same_samples(name: str) -> None:
+    ours, theirs = (
+        received_of({name: same, "images": torch.rand(4, 3)} for same in TOKENS) for _ in "ab"
+    )
+    assert ours.checksum != theirs.checksum and {*ours.input_checksums} & {*theirs.input_checksums}
+    assert not received_of({name: same} for same in TOKENS).checksum
+
+
+def test_input_that_cannot_be_read_is_unknown() -> None:
+    class Lazy(dict[str, object]):
+        def items(self) -> Any:
+            raise NotImplementedError
+
+    assert received_of([Lazy(), torch.ones(4, 3, device="meta")] * 8).checksum == ""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain, count, islice
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -26,10 +25,10 @@ from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.order import EpochOrder
 from atoll.learner.channel import Channel
 from atoll.learner.data import DataGroup, SharedSamples
-from atoll.learner.dataloader import sampler_hook
+from atoll.learner.dataloader import sampler_hook, sources
 from atoll.learner.dataloader.dealing import Dealer
 from atoll.learner.run_terms import RunTerms
-from atoll.learner.unedited.guess.loop import training_sampler
+from atoll.learner.unedited.guess.loop import training_sources
 from learner.dataloader.loaders import KINDS, ROWS, loader_of, seeded
 
 Make = Callable[[int], DataLoader[Any]]
@@ -37,14 +36,13 @@ Make = Callable[[int], DataLoader[Any]]
 
 @pytest.fixture(autouse=True)
 def _as_under_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sampler_hook, "_state", sampler_hook._HookState())
-    sampler_hook.watch(lambda: True)
+    monkeypatch.setattr(sources, "state", sources.HookState())
     new_process()
 
 
 def new_process() -> None:
-    sampler_hook._state.dealer = None
-    sampler_hook._live_samplers.clear()
+    sources.state = sources.HookState()
+    sampler_hook.watch(lambda: True)
 
 
 @dataclass
@@ -223,15 +221,13 @@ def test_epoch_ends_with_the_runs_pass_after_a_whole_step_but_the_last_is_whole(
 
 def followed(model: nn.Module, part: BatchSlice, seat: int = 0) -> Dealer:
     """As after the step at which it joins, and the whole one that follows."""
-    found = training_sampler()
-    loader = None if found is None else found.loader
-    job = Job(ends_itself=True) if loader is None else job_of(loader, ends_itself=True)
+    found = training_sources()
+    job = job_of(found[0].loader, ends_itself=True)
     stretches = (Stretch(0, job.global_batch_size, part),) if part.size < 1 else ()
     dealer = Process(RunProgress(part=part, seat=seat, stretches=stretches), seat).dealer(job)
-    dealer.follow([model], loader)
+    dealer.follow([model], found)
     for _ in range(2):
-        dealer.slicer.stepped()
-        dealer.stepped()
+        dealer.count_batches()
     return dealer
 
 
@@ -249,7 +245,7 @@ def test_restarted_loop_trains_what_its_seat_still_owes(num_workers: int) -> Non
         rows = []
         for batch in islice(loader, num_steps):
             rows += batch
-            dealer.slicer.stepped()
+            dealer.count_batches()
         assert dealer.slicer.progress is not None
         return rows, dealer.slicer.progress.position
 
@@ -291,42 +287,44 @@ def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:
         assert len(next(iter(training))) == 8
     shard = iter(loader_of(rows=range(500, 600), batch_size=8))
     next(shard)
-    dealer.stepped()
+    dealer.count_batches()
     assert len(next(shard)) == 4, "a new dataset, from the step after its first"
     model.eval()
     assert len(next(iter(training))) == 8
 
 
-def test_loop_with_two_loaders_has_no_training_loader_but_orders_of_its_own() -> None:
-    next(iter(loader_of(batch_size=8)))  # a fixed batch for pictures, say
-    assert training_sampler() is None
-    later = []
-    for seat in range(2):
-        new_process()
-        loaders = (loader_of(batch_size=8, shuffle=True, generator=seeded(0)) for _ in range(2))
-        both = zip(*loaders, strict=True)
-        next(both)
-        assert training_sampler() is None
-        followed(nn.Linear(1, 1), BatchSlice(), seat)
-        later += next(both)
-    assert len({tuple(batch) for batch in later}) == 4
-
-
 def test_user_can_name_the_training_loader_by_its_size() -> None:
     both = zip(loader_of(batch_size=8), loader_of(rows=range(30), batch_size=8), strict=False)
     next(both)
-    named = training_sampler(num_samples=30)
-    assert named is not None and len(cast(Sized, named.loader.dataset)) == 30
+    (named,) = training_sources(num_samples=30)
+    assert len(cast(Sized, named.data)) == 30
     with pytest.raises(LookupError, match="have 403 and 30 samples"):
-        training_sampler(num_samples=31)
+        training_sources(num_samples=31)
 
 
 def test_loader_whose_workers_have_only_prefetched_is_not_the_training_loader() -> None:
     """ultralytics starts the workers of its validation loader before it trains."""
     epoch = iter(loader_of(batch_size=8))
     next(epoch)
-    idle: Any = SimpleNamespace(num_workers=2, prefetch_factor=2)
-    prefetching = iter(sampler_hook.WatchedSampler(idle, [[0]] * 9))
-    list(islice(prefetching, 4))
-    found = training_sampler()
-    assert found is not None and found.loader is not idle
+    idle = iter(loader_of(rows=range(30), batch_size=8, num_workers=1))
+    assert [source.data for source in training_sources()] == [ROWS] and idle
+
+
+def test_site_without_leases_builds_no_second_order() -> None:
+    class Counted(list[int]):
+        num_orders = 0
+
+        def __iter__(self) -> Iterator[int]:
+            self.num_orders += 1
+            return super().__iter__()
+
+    leases = Granted(1, 64, 16), Granted(2, 16, 16)  # the second is from a lost site
+    batches = []
+    for seat in range(2):
+        loader = loader_of(batch_size=4, sampler=(sampler := Counted(ROWS)))
+        process = Process(RunProgress(seat=seat, lease_items=16, leases=leases), seat)
+        process.dealer(job_of(loader)).set_main_loader(loader)
+        batches.append([batch[0] for batch in islice(loader, 12)])
+        assert sampler.num_orders == 1
+    assert batches[0] == [64, 68, 72, 76, 16, 20, 24, 28, 32, 40, 48, 56]
+    assert batches[1][8:] == [36, 44, 52, 60]

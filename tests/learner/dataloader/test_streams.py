@@ -11,7 +11,7 @@ import pytest
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from atoll.core.messages import RunProgress
-from atoll.learner.dataloader.site_streams import MOST_SKIPPED, divide_stream
+from atoll.learner.dataloader.site_streams import FEWEST_SHARDS, MOST_SKIPPED, divide_stream
 from atoll.learner.dataloader.streams import StreamSeat
 
 
@@ -89,6 +89,8 @@ def test_stream_is_shuffled_anew_if_skipping_would_take_long(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Shuffling(Numbers):
+        num_shards = FEWEST_SHARDS
+
         def set_epoch(self, epoch: int) -> None:
             self.first, self.stop = epoch, epoch + 12
 
@@ -96,3 +98,10 @@ def test_stream_is_shuffled_anew_if_skipping_would_take_long(
     loader.dataset.set_epoch(1)  # type: ignore[attr-defined]
     assert next(iter(loader)) == 2001 and seat.position > MOST_SKIPPED
     assert "has read 1000002 samples" in caplog.text
+
+
+def test_stream_with_one_shard_is_skipped_although_it_has_epochs() -> None:
+    """Another epoch of a stream from `datasets` only has its shards in another order."""
+    stream: Any = endless()
+    stream.num_shards, stream.set_epoch = 1, lambda _: None
+    assert next(iter(seated(0, 2, MOST_SKIPPED + 2, stream=stream)[1])) == MOST_SKIPPED + 2

@@ -69,12 +69,28 @@ def test_user_can_name_another_model() -> None:
         models_of([optimizer], "Net")
 
 
-def test_step_before_joining_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its gradients belong to weights that joining may replace."""
+def test_step_before_joining_is_undone_but_has_its_gradients(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its gradients belong to weights that joining may replace. nanochat's Muon stacks them."""
     monkeypatch.setattr(AnyLoop, "_join_or_exit", lambda *_: None)
     model = nn.Linear(4, 1)
     optimizer, before = torch.optim.AdamW(model.parameters()), model.weight.clone()
     model(torch.ones(4)).backward()
     AnyLoop().before_step(optimizer)
     optimizer.step()
-    assert torch.equal(model.weight, before)
+    assert torch.equal(model.weight, before) and model.weight.grad is not None
+    optimizer.step()
+    assert not torch.equal(model.weight, before)
+
+
+@pytest.mark.slow
+def test_step_for_loading_a_checkpoint_is_no_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Composer resumes like this, before it has read a batch."""
+    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+
+    monkeypatch.setattr(AnyLoop, "_join_or_exit", lambda *_: pytest.fail("it has joined"))
+    model, loop = nn.Linear(4, 1), AnyLoop()
+    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer.register_step_pre_hook(lambda *_: loop.before_step(optimizer))
+    assert get_optimizer_state_dict(model, optimizer)["state"]

@@ -10,6 +10,7 @@ lines to `$PROBE_FOLDER/SITE.PID`:
     ["rate", 0.001]                   an optimizer took a step
 
 A tiny model's steps would outrun any merge, so a step takes at least `$PROBE_STEP_S` seconds.
+The site `$PROBE_LATE_SITE` starts late. The other site is killed once, after `$PROBE_KILL_STEP`.
 """
 
 from __future__ import annotations
@@ -17,14 +18,20 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import wraps
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 FOLDER, STEP_S = "PROBE_FOLDER", "PROBE_STEP_S"
+LATE_SITE, KILL_STEP = "PROBE_LATE_SITE", "PROBE_KILL_STEP"
+LATE_STEPS = 20
+"""The late site creates its optimizer when another site has taken this many steps."""
+SITE = os.environ.get("ATOLL_NAME", "alone")
 
 
 def after_import(name: str, hook: Callable[[ModuleType], None]) -> None:
@@ -50,8 +57,7 @@ def after_import(name: str, hook: Callable[[ModuleType], None]) -> None:
 
 
 def write(lines: list[list[Any]]) -> None:
-    site = os.environ.get("ATOLL_NAME", "alone")
-    with open(f"{os.environ[FOLDER]}/{site}.{os.getpid()}", "a") as file:  # noqa: PTH123
+    with open(f"{os.environ[FOLDER]}/{SITE}.{os.getpid()}", "a") as file:  # noqa: PTH123
         file.write("".join(json.dumps(line) + "\n" for line in lines))
 
 
@@ -67,7 +73,9 @@ def watch_model(torch: Any) -> None:
         if not torch.is_grad_enabled() or not inputs:
             return
         if isinstance(module, torch.nn.Embedding):
-            pending.append(["tokens", module.num_embeddings, inputs[0].flatten().tolist()])
+            line = ["tokens", module.num_embeddings, inputs[0].flatten().tolist()]
+            if line not in pending:  # nanochat looks its tokens up in several embeddings
+                pending.append(line)
         elif isinstance(module, torch.nn.Conv2d) and module.in_channels == 3:
             pending.extend(["picture", checksum] for checksum in checksums_of(inputs[0]))
 
@@ -77,7 +85,8 @@ def watch_model(torch: Any) -> None:
         pending.clear()
         backward(*args, **options)
 
-    torch.nn.modules.module.register_module_forward_pre_hook(before_forward)
+    hook = torch._disable_dynamo(before_forward)  # unlike torch.compiler.disable, it imports late
+    torch.nn.modules.module.register_module_forward_pre_hook(hook)
     torch.autograd.backward = counted_backward
 
 
@@ -107,19 +116,45 @@ def watch_loaders(torch: Any) -> None:
 def watch_steps() -> None:
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-    next_step_s = 0.0
+    next_step_s, num_steps = 0.0, 0
 
     def before_step(optimizer: Any, *_: object) -> None:
-        nonlocal next_step_s
+        nonlocal next_step_s, num_steps
         if optimizer.param_groups and "lr" in optimizer.param_groups[0]:
             write([["rate", min(float(group["lr"]) for group in optimizer.param_groups)]])
             time.sleep(max(0.0, next_step_s - time.monotonic()))
             next_step_s = time.monotonic() + float(os.environ.get(STEP_S, 0))
+            num_steps += 1
+            if str(num_steps) == os.environ.get(KILL_STEP) and os.environ[LATE_SITE] != SITE:
+                kill_once()
 
     register_optimizer_step_pre_hook(before_step)
 
 
+def kill_once() -> None:
+    flag = Path(os.environ[FOLDER]).with_name("killed")
+    if not flag.exists():
+        flag.write_text(SITE)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def start_late(torch: Any) -> None:
+    """Every trainer creates its optimizer after loading, and before it joins the run."""
+    create = torch.optim.Optimizer.__init__
+
+    @wraps(create)
+    def create_late(*args: Any, **options: Any) -> None:
+        folder = Path(os.environ[FOLDER])
+        while all(file.read_text().count('["rate"') < LATE_STEPS for file in folder.iterdir()):
+            time.sleep(0.5)
+        create(*args, **options)
+
+    torch.optim.Optimizer.__init__ = create_late
+
+
 def watch(torch: ModuleType) -> None:
+    if os.environ.get(LATE_SITE) == SITE:
+        start_late(torch)
     watch_model(torch)
     watch_loaders(torch)
     watch_steps()

@@ -26,6 +26,8 @@ truncated, so the sender leaves out a longer one.
 """
 MAX_ITEMS = 1 << 16
 """The most items in any tuple of a message."""
+_SHORT_TUPLES = dict.fromkeys(("sketch", "input_checksums", "stream_windows"), 32)
+"""The syncer keeps many of these for each site, so they have a lower limit."""
 MAX_METRICS = 32
 """How many metrics (values such as the loss) a training loop may report."""
 
@@ -62,7 +64,7 @@ _COUNTS = (
     "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
     "done_step batch_size num_batches num_rows replicas steps_done least_rows seat "
     "settled skipped tokens_before num_samples first_step_samples window stream_position "
-    "added_at num_sites rounds steps_before signs_of_life position drawn period"
+    "added_at num_sites rounds steps_before signs_of_life position drawn period num_loaders"
 )
 """The names of the fields that hold a non-negative integer."""
 _LIMITS: dict[str, Limit] = {
@@ -80,6 +82,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _between(0, 1)),
     "rate_factor": _between(1 / LARGEST_FACTOR, LARGEST_FACTOR),
     "momentum_power": _between(1, 2 * LARGEST_FACTOR),
+    "sketch": _between(-1e18, 1e18),
     "metrics": _are_metrics,
     # Texts
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
@@ -92,7 +95,7 @@ _LIMITS: dict[str, Limit] = {
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),
     **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),
-    **dict.fromkeys(("batch", "reading", "checksum"), _CODE.fullmatch),
+    **dict.fromkeys(("batch", "reading", "checksum", "input_checksums"), _CODE.fullmatch),
 }
 """The check for each field name. A name has the same limit in every message that has it.
 `core/messages.py` and the types that it uses say what the fields mean.
@@ -109,7 +112,7 @@ def check_limits(message: Any) -> None:
     for name in message.__match_args__:  # the fields of a dataclass or a named tuple
         value = getattr(message, name)
         items = value if type(value) is tuple else (value,)
-        if len(items) > MAX_ITEMS:
+        if len(items) > _SHORT_TUPLES.get(name, MAX_ITEMS):
             raise ValueError(f"{name} has {len(items)} items")
         for item in items:
             if hasattr(item, "__match_args__"):

@@ -89,6 +89,10 @@ MUST_TRAIN = "ATOLL_MUST_TRAIN"
 """Set by `atoll up --continue` if the run had ended. If the new config doesn't make the run longer,
 joining then fails, so that the script doesn't overwrite its earlier results.
 """
+OWN_PACKAGES = "ATOLL_OWN_PACKAGES"
+"""A folder with packages that only Atoll's own processes may import (`launcher/node/bring.py`). The
+supervisor takes it off the `PYTHONPATH` of its command.
+"""
 PLACEMENT = "ATOLL_PLACEMENT"
 """For the syncer: identifies where `atoll up` has started it. `atoll syncer` reads it into
 `SyncerOptions.placement`.

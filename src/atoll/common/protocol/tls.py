@@ -13,15 +13,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from typing import TYPE_CHECKING
 
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.addresses import as_ip_or_name
 from atoll.common.protocol.private import refuse_if_open, write_private
+
+if TYPE_CHECKING:  # a trainer's process needs `client_context`, and may have an old cryptography
+    from cryptography import x509
 
 VALID_DAYS = 825
 CLOCK_SKEW = timedelta(days=1)
@@ -44,6 +43,11 @@ class Credentials:
 
 def make_certificate(run: str, hosts: Sequence[str], valid_days: int = VALID_DAYS) -> Credentials:
     """Make a self-signed certificate for a run. `hosts` is for browsers and Prometheus."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
     if not hosts:
         raise AccessError("a certificate needs at least one host name or IP address")
     names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
@@ -127,5 +131,7 @@ def client_context(ca_pem: str, alpn_protocol: str = "") -> ssl.SSLContext:
 
 
 def _general_name(host: str) -> x509.GeneralName:
+    from cryptography import x509
+
     parsed = as_ip_or_name(host)
     return x509.DNSName(parsed) if isinstance(parsed, str) else x509.IPAddress(parsed)

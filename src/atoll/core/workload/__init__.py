@@ -18,6 +18,6 @@ Start with `workload.py`, which answers the method's questions (`method/interfac
 modules. They share one state (`state.py`), which the log's records change (`records.py`,
 `join_records.py`, `seat_records.py`).
 
-These run at a site, and pick its samples: `dealing.py`, `slicer.py`, `epoch_ends.py`, `order.py`
-and `lease_reader.py`.
+These run at a site, and pick its samples: `dealing.py`, `slicer.py`, `stream_epoch.py`,
+`epoch_ends.py`, `order.py` and `lease_reader.py`.
 """

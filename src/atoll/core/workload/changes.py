@@ -46,12 +46,19 @@ SMALL_SLICES = (
 NOT_COUNTED = (
     "Atoll can't count its steps, so its length is unknown. If it never ends, it needs --steps"
 )
+COUNTS_SAMPLES = (
+    "If the loop counts samples or tokens, slices only make it take more steps, and save no time: "
+    "then write its length as {length:N}"
+)
+WHOLE_STREAM = "Every site still reads and decodes the whole stream"
 TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
 PLACEHOLDER_STEPS: Mapping[BatchRule, str] = {
     # `{batch:N}` has divided the batch:
     "marked": "the script's whole loop at each site, which saves no time if that counts epochs",
     # `{length:N}` has divided the length:
     "shortened": "each site runs its own, shorter loop",
+    # `atoll.share` has divided each epoch:
+    "shared": "each site's epochs only have its own batches, so a schedule has fewer steps",
 }
 """The `steps` line for loops whose work was divided by placeholders, by `Assignment.batch`."""
 PLACEHOLDER_COST = "The slowest site sets the time, and nobody makes up for one that is lost"
@@ -66,7 +73,8 @@ WHY_WHOLE: Mapping[BatchRule, str] = {
     "no_divisor": "its accumulation of {job.accumulation} can't be divided among the sites",
     "own_length": "the run has a length of its own, so the sites divide its steps",
     "guest": "it is a guest",
-    "no_loader": "the loop doesn't read one DataLoader whose samples can be chosen",
+    "no_loader": "the loop doesn't read a DataLoader",
+    "collated": "its stream yields finished batches, which can't be sliced",
     "too_small": (
         "a batch of {job.data.batch_size} can't give two slices of {job.least_rows} samples"
     ),
@@ -148,7 +156,9 @@ class SiteChanges:
             if assignment.batch in PLACEHOLDER_STEPS:
                 return f"{PLACEHOLDER_STEPS[assignment.batch]}. {PLACEHOLDER_COST}"
             text = "the script's whole loop at each site, less its first update, at which it joins"
-            return text if assignment.steps else f"{text}. {NOT_COUNTED}"
+            if assignment.steps:
+                return text
+            return ". ".join([text, NOT_COUNTED, *[COUNTS_SAMPLES] * self._has_slices])
         fraction_per_step = run.step_share  # of the run, for one of this site's steps
         if not (run.in_steps and fraction_per_step):
             return "until the run's tokens are trained"
@@ -196,16 +206,19 @@ class SiteChanges:
         return f"it received {samples:,} sample{'s' * (samples > 1)} in the first step{later}"
 
     def _data(self, plan: Plan) -> str:
-        reading = plan.assignment.reading
+        reading, data = plan.assignment.reading, plan.job.data
+        stream = f". {WHOLE_STREAM}" if data.is_loop_stream or data.order == "stream" else ""
         if self.run.adds_up:  # the run's length is the sum of several datasets' epochs
             order = 'sites have their own, so their epochs add up ([run] data = "same" counts one)'
         elif self._has_slices:
-            order = "all sites shuffle alike, and take different samples"
+            order = f"all sites shuffle alike, and take different samples{stream}"
         elif reading == "leased" and self.run.lease_items:  # the syncer does hand out batches
             order = "the sites share out the loader's batches"
-        elif reading == "interleaved":
-            order = "the sites take turns with the stream's samples, from where the run is"
-        elif plan.job.data.order in ("unknown", "begun_stream"):  # Atoll can't reorder these
+        elif reading == "interleaved" and data.order == "stream":
+            order = f"the sites take turns with the stream's samples, from where the run is{stream}"
+        elif reading == "interleaved" and self.run.shares_data:
+            order = f"the sites take turns with the batches, from where the run is{stream}"
+        elif data.order == "unknown" or data.is_loop_stream:  # Atoll can't reorder these
             order = "the script chooses its samples by itself"
         else:
             order = "each site reads all of its samples, in an order of its own"

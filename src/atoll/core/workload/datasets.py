@@ -37,6 +37,7 @@ from dataclasses import replace
 
 from atoll.core.job import Data
 from atoll.core.plans import Dataset, Plan
+from atoll.core.sketches import are_same_samples
 from atoll.core.workload.length import DataRule
 
 
@@ -54,7 +55,7 @@ def identify(
         name = next((name for name in known if name in expected), next(iter(known)))
         return replace(known[name].dataset, is_verified=True)
     for plan in known.values():
-        if fingerprint and fingerprint == _fingerprint(plan.job.data):
+        if _do_fingerprints_match(data, plan.job.data):
             return plan.dataset
 
     # No fingerprint matches. Assume the first known dataset that isn't ruled out.
@@ -75,6 +76,13 @@ def identify(
 def _fingerprint(data: Data) -> str:
     """Identifies a dataset's content. Empty if its samples are unreadable, or augmented."""
     return f"{data.num_rows}:{data.digest}" if data.digest and data.is_stable else ""
+
+
+def _do_fingerprints_match(ours: Data, theirs: Data) -> bool:
+    """Whether two datasets have the same size and samples, up to rounding errors."""
+    if not (_fingerprint(ours) and _fingerprint(theirs)) or ours.num_rows != theirs.num_rows:
+        return False
+    return ours.digest == theirs.digest or are_same_samples(ours.sketch, theirs.sketch)
 
 
 def _is_other_data(ours: Data, theirs: Data) -> bool:

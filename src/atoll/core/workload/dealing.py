@@ -10,7 +10,8 @@ batches. `Assignment.reading` says which of those batches a site takes:
 
 A *lease* is a range of samples that the syncer has given to one site (`leases.py`). Sites may have
 different batch sizes: a lease on samples 32 to 47 is batches 4 and 5 with a batch size of 8, and
-batch 2 with a batch size of 16. A site that has no lease or slice reads in its own order.
+batch 2 with a batch size of 16. A site whose leases are late, as when the syncer is unreachable,
+reads on in the shared order. Its own order would be a second shuffle of the whole dataset.
 
 An epoch has as many batches as without Atoll, unless `epoch_ends.py` ends it early.
 """
@@ -62,8 +63,11 @@ class LoaderState:
     """
     leases: Leases | None = None
     """Where the site gets its leases; None if this loader isn't read by leases."""
-    is_sliced: bool = False
-    """Whether the site takes a slice of every batch."""
+    seat: int = 0
+    num_sites: int = 1
+    """While its leases are late, the site takes every `num_sites`-th batch, by its `seat`."""
+    used_shift: int = 0
+    """For a sampler without a length: the batches that were skipped in earlier epochs."""
     epoch: int = 0
     """The epoch of the shared order that the latest lease belongs to."""
 
@@ -97,24 +101,26 @@ class LoaderState:
                 return
 
     def _read_leases(self) -> Iterator[Any]:
-        """Yield the batches of lease after lease, and the site's own while it has no lease."""
+        """Yield the batches of lease after lease, and those that follow while it has no lease."""
         assert self.leases is not None
-        own: Iterator[Any] = iter(())
+        epoch, next_batch = 0, 0
         while True:
             positions = self.leases.take_lease(math.ceil(self.batch_samples))
             if positions:
                 # A batch belongs to the lease that has its first sample, so both ends round up.
                 self.epoch, first_sample = divmod(positions.start, self.leases.num_samples)
                 first_batch = math.ceil(first_sample / self.batch_samples)
-                stop_batch = math.ceil((first_sample + len(positions)) / self.batch_samples)
-                yield from self.common.between(self.epoch, first_batch, stop_batch)
+                epoch = self.epoch
+                next_batch = math.ceil((first_sample + len(positions)) / self.batch_samples)
+                yield from self.common.between(epoch, first_batch, next_batch)
                 continue
-            # There is no lease, as when the syncer is unreachable. Take one batch in the site's own
-            # order, and then ask again.
-            batches = list(islice(own, 1))
-            if not batches:  # the own epoch has ended, or none has begun
-                own = self.own_epoch()
-                batches = list(islice(own, 1))
+            # Take one batch that no other site without a lease takes, and then ask again.
+            number = next_batch + (self.seat - next_batch) % self.num_sites
+            batches = list(self.common.between(epoch, number, number + 1))
+            if not batches:  # the epoch has ended
+                epoch, number = epoch + 1, self.start
+                batches = list(self.common.between(epoch, number, number + 1))
             if not batches:  # the loader is empty
                 return
+            next_batch = number + 1
             yield from batches

@@ -5,8 +5,8 @@ conflict in these cases:
 
 - They have the same data, but their batches can't be sliced and their commands have no
   placeholders such as `{length:500}`. Each site would do all the work, which saves no time.
-- They are already reading the same stream. Placeholders don't help there, because each site would
-  read the stream's beginning.
+- They take turns at the same stream, which shortens its epochs, and a placeholder has shortened
+  them too.
 - They have different data, and one has many more steps. Non-IID data needs every site to train
   until the run's end (`shares.py`), which the shorter loop can't do.
 
@@ -18,14 +18,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from atoll.core import problems
-from atoll.core.job import PLACEHOLDER_RULES
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import RunSettings
 from atoll.core.workload.changes import WHY_WHOLE
 from atoll.core.workload.loops import have_same_data
 
-UNDIVIDED = ("no_loader", "too_small")
+UNDIVIDED = ("no_loader", "collated", "too_small")
 """The values of `Assignment.batch` which say that a loop's batches can't be sliced."""
 UNEVEN = 1.25
 """If one loop is this many times as long as another, the run would drop a tenth of their work."""
@@ -39,6 +38,8 @@ def why_incompatible(
         if not (plan.assignment.ends_itself and other.assignment.ends_itself):
             continue
         is_own = not have_same_data((plan, other), run)
+        if plan.assignment.is_shortened_twice and not is_own:
+            return Reason.of("shortened_twice", problems.ShortenedTwice())
         reason = _why_duplicate(plan) or _why_duplicate(other)
         if reason and not is_own and not run.allow_duplicate_work:
             return reason
@@ -51,8 +52,6 @@ def why_incompatible(
 def _why_duplicate(plan: Plan) -> Reason | None:
     """Why this loop would only repeat the work of another loop with the same data, if it would."""
     batch = plan.assignment.batch
-    if plan.job.data.order == "begun_stream" and batch in (*UNDIVIDED, *PLACEHOLDER_RULES):
-        return Reason.of("same_stream", problems.SameStream())
     if batch not in UNDIVIDED:
         return None
     why = WHY_WHOLE[batch].format(job=plan.job)

@@ -117,7 +117,13 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
     # seat's plan keeps the full length. Accept either. A length of 0 is unknown.
     full_steps = seat.plan.job.total_steps
     lengths = plan.job.total_steps, full_steps
-    is_early = not any(_is_about(own_steps, length) for length in lengths if length)
+    counts = [own_steps]
+    # A loop whose stream has skipped batches gets to the stream's end in fewer steps.
+    has_skipped = plan.job.data.is_loop_stream and not seat.runs_to_own_end
+    reported = slices.position_of(state, site.seat)
+    if has_skipped:
+        counts.append(reported // max(1, state.length.step_work_of(plan)))
+    is_early = not any(_is_about(n, length) for n in counts for length in lengths if length)
 
     # The seat's work in all, including that of its earlier loops.
     work = seat.work_before_loop + own_steps * state.length.step_work_of(plan)
@@ -125,10 +131,10 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
         work = min(work, planned_work(state, seat))
 
     # The position at which the loop has ended. `work` counts whole batches, so it is an estimate.
-    if seat.runs_to_own_end:
+    if seat.runs_to_own_end or has_skipped:
         # The run has let this loop take all its steps. Its reported position may be further,
         # because a step may have more batches than Atoll knows.
-        position = max(round(work), slices.position_of(state, site.seat))
+        position = max(round(work), reported)
     else:
         # This loop only had to train what its seat still owed. Its reported position is no guide:
         # it may have skipped batches, or changed its seat.

@@ -73,7 +73,9 @@ def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
     is_iid = is_same or run.distribution == "iid"  # any site can do any part of the work
     are_all_sliced = rules <= {"sliced"}
     has_placeholders = not rules.isdisjoint(PLACEHOLDER_RULES)  # in any site's command
-    if is_iid and are_all_sliced:
+    # Slices of a site's own stream would leave its other samples unread.
+    has_own_streams = not is_same and any(plan.job.data.is_loop_stream for plan in plans)
+    if is_iid and are_all_sliced and not has_own_streams:
         return "sliced"
     if is_iid and has_placeholders:
         return "marked"
@@ -86,6 +88,12 @@ def have_same_data(plans: Iterable[Plan], run: RunSettings) -> bool:
     """
     datasets = {plan.dataset.id for plan in plans}
     return run.data_rule == "same" or (run.data_rule == "auto" and len(datasets) == 1)
+
+
+def do_sites_share_data(state: WorkloadState, run: RunSettings) -> bool:
+    """Whether all sites have the same data, including those that `atoll up` has yet to start."""
+    plans = (seat.plan for seat in state.seats.taken.values())
+    return have_same_data(plans, run) and not state.do_commands_declare_own_data(run)
 
 
 def seat_work_total(

@@ -21,7 +21,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING
-from atoll.core.workload import learning_rate, loop_orders, progress, slices
+from atoll.core.workload import learning_rate, loop_orders, loops, progress, slices
 from atoll.core.workload.leases import MOST_IN_RESERVE, fields_of
 from atoll.core.workload.state import WorkloadState
 
@@ -69,6 +69,8 @@ def progress_for(
         seat=seat,
         stream_position=member.report.received.stream_position or logged_stream_position,
         added_at=tuple(state.seats.added_stream_starts),
+        shares_data=loops.do_sites_share_data(state, run),
+        has_resumed=state.life_of(member).has_resumed,
         # Its data, if it gets leases.
         lease_items=_samples_per_lease(state, member),
         leases=state.leases.to_read(member.incarnation),

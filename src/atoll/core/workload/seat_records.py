@@ -22,6 +22,7 @@ from itertools import count
 from atoll.core.batch_slices import BatchSlice
 from atoll.core.method.interface import Fields, MemberView
 from atoll.core.plans import NO_PLAN, Plan
+from atoll.core.sketches import are_other_batches
 from atoll.core.workload.seats import LoopEnd, Seat
 from atoll.core.workload.state import Slicing, WorkloadState
 
@@ -46,6 +47,10 @@ def take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
     seat.plan = replace(seat.plan, dataset=plan.dataset) if is_resumed else plan
     seat.site = name
     site.seat = number
+    if plan.job.data.is_loop_stream:
+        first_batch = plan.job.data.sketch
+        seat.first_batch = seat.first_batch if seat.merged_work else first_batch
+        state.lives[name].has_resumed = are_other_batches(first_batch, seat.first_batch)
 
 
 def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:

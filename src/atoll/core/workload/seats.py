@@ -31,6 +31,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.core.plans import Plan
+from atoll.core.sketches import Sketch
 
 MAX_ADDED_STREAM_SEATS = 32
 """How many seats can be added to a stream. Further sites share a seat's samples."""
@@ -80,6 +81,8 @@ class Seat:
     """If false, the run stops its plain loop once the seat's work is done."""
     end: LoopEnd | None = None
     """How its loop has ended by itself; None if it hasn't."""
+    first_batch: Sketch = ()
+    """The batch with which the stream of its first plain loop began, if that read a stream."""
 
     def resume_position(self, num_fragments: int) -> int:
         """Where a restarted sliced loop continues. The model's fragments are merged at different

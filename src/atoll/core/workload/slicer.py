@@ -1,4 +1,4 @@
-"""Takes one site's slice of every batch, so that sites can divide a script that can't be shortened.
+"""Chooses what one site trains on, so that sites can divide a script that can't be shortened.
 
 This runs at each site, without torch. All sites draw the same batches in the same order
 (`dealing.py`). With batches of 32 samples, one site may keep the first 22 samples of each, and
@@ -14,153 +14,193 @@ n. A loop that took over a seat midway, or that has skipped batches, is *shifted
     batch of the order      70   71   130  131    its seat had stopped at 70, and has no slice of
     shift                   70   70   128  128    batches 72 to 129
 
-A shifted loop's epochs keep their length, so they no longer line up with those of the order.
+If the loop's work is divided in another way, such as by a placeholder, the sites may *take turns*
+instead. The second of three sites then trains on all of batches 1, 4, 7 and so on.
+
+Each column of that table is a `Pick`. It is made once, and all loaders that the loop reads together
+follow it. So they stay paired, even if one of them prefetches and another doesn't. `Slicer.epoch`
+applies the picks to a loader with a sampler, and `stream_epoch.py` applies them to a stream.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count, islice
 from typing import Any, NamedTuple
 
 from atoll.core.arithmetic import ceil_div
 from atoll.core.batch_slices import WHOLE, Stretch
-from atoll.core.job import Job
+from atoll.core.job import Assignment, Job
 from atoll.core.messages import RunProgress
 from atoll.core.received import Sliced
 from atoll.core.workload.dealing import LoaderState
 
 
-class _Drawn(NamedTuple):
-    """A slice that the loader has drawn."""
+class Pick(NamedTuple):
+    """What the site trains on as one of its loop's batches."""
 
-    seat: int
-    position: int
-    """The end of its batch, in samples of the shared order."""
-    size: float
-    """Its fraction of the batch."""
+    number: int
+    """The batch of the shared order, counted over all epochs."""
+    num_skipped: int
+    """How many batches a stream has to skip in all, before it gets to this one."""
+    is_shared: bool
+    """If False, the sites don't divide this batch, and a sampler uses the site's own order."""
+    stretch: Stretch | None = None
+    """The stretch that has the site's slice of the batch; None if the site has no slices."""
+    seat: int = 0
+    size: float = 1.0
+    """The slice's fraction of the batch."""
+    stays_whole: bool = True
+    """Whether the loop gets all of the batch, as it does during its first steps."""
 
 
 class Slicer:
-    """Walks through the shared order of batches, and takes this site's slice of each.
+    """Walks through the shared order of batches, and picks this site's part of it.
 
-    `run_progress` returns the syncer's latest message to this site.
+    `run_progress` returns the syncer's latest message to this site. The run expects `num_sites`.
     """
 
-    def __init__(self, job: Job, run_progress: Callable[[], RunProgress]) -> None:
-        self._job, self._run_progress = job, run_progress
+    def __init__(
+        self,
+        job: Job,
+        assignment: Assignment,
+        run_progress: Callable[[], RunProgress],
+        num_sites: int = 1,
+    ) -> None:
+        self._job, self._assignment = job, assignment
+        self._run_progress, self._num_sites = run_progress, num_sites
+        self.takes_turns = assignment.reading == "interleaved"
+        """Whether the site takes whole batches in turn with the sites that have its data."""
         self.num_whole_steps = 0
         """How many of the first steps get whole batches, as a baseline for checking that slicing
-        shrinks the model's inputs. `learner/dataloader/dealing.py` sets this and `num_prefetched`.
+        shrinks the model's inputs. `learner/dataloader/dealing.py` sets this.
         """
-        self.num_prefetched = 0
-        """How many batches the loader draws ahead of the loop."""
-        self._batch_size = max(1, job.global_batch_size)
-        self._seat: int | None = None
-        """The seat whose slices are being drawn; None before the first slice."""
-        self._next_batch = 0
-        """The next batch of the shared order, counted over all epochs."""
-        self._shift = 0
-        """How far `_next_batch` is ahead of the loop's own count of batches."""
-        self._stretch = Stretch(first_sample=0, period=self._batch_size, part=WHOLE)
-        """The stretch that the next batch belongs to."""
-        self._epoch_numbers = count()
-        self._drawn = deque[_Drawn]()
-        """The slice that the loop is training on, followed by the prefetched slices."""
-        self._num_steps = 0
+        self.num_trained = 0
+        """How many of its own batches the loop had taken at its last step."""
+        self.num_skipped = 0
+        """The most batches that one of the loop's streams has skipped so far."""
         self.has_sliced = False
         """Whether the loop has ever been given less than a whole batch."""
         self.progress: Sliced | None = None
-        """How far the loop had come at its last step. The site reports this to the syncer."""
+        """How far the loop had come in its slices at its last step, for the syncer."""
+        self.stream_position = 0
+        """The batches of the order that the loop had got past at its last step, for the syncer."""
+        self._batch_size = max(1, job.global_batch_size)
+        self._picks: dict[int, Pick] = {}
+        """The picks from the last trained batch on, by the loop's own count of its batches."""
+        self._next_number = 0
+        """The next batch of the shared order."""
+        self._num_to_skip = 0
+        """The next pick's `num_skipped`."""
+        self._seat: int | None = None
+        """The seat whose slices are being drawn; None before the first slice."""
+        self._stretch = Stretch(first_sample=0, period=self._batch_size, part=WHOLE)
+        """The stretch that the next batch belongs to."""
+        self._num_steps = 0
 
-    def epoch(self, loader: LoaderState, num_drawn: int) -> Iterator[Any]:
-        """This site's slices for the rest of an epoch, after its first `num_drawn` batches."""
-        epoch = next(self._epoch_numbers)
-        own_order: Iterator[Any] | None = None
-        for loop_index in count(num_drawn):
-            if self._run_progress().stretches:
-                batches = self._next_slice(loader, epoch, loop_index)
-            else:  # the site has no slices, so it trains on whole batches in its own order
-                own_order = own_order or loader.own_epoch(first=loop_index)
-                batches = list(islice(own_order, 1))
-                self._drawn.clear()
-            if not batches:
-                return
-            yield from batches
+    @property
+    def least_samples(self) -> int:
+        """The fewest samples that a slice may have."""
+        return self._job.least_rows
 
-    def stepped(self) -> None:
-        """Update `progress` after the loop has taken a step."""
+    def stepped(self, num_batches: int = 1) -> None:
+        """Update the progress after the loop has taken a step with this many batches."""
         self._num_steps += 1
-        run, before = self._run_progress(), self.progress or Sliced()
+        self.num_trained += num_batches
+        while len(self._picks) > 1 and (oldest := next(iter(self._picks))) < self.num_trained - 1:
+            del self._picks[oldest]
+        run, pick = self._run_progress(), self._picks.get(self.num_trained - 1)
+        if pick is not None:
+            self.stream_position = pick.number + 1
         if not (run.stretches or self.progress):  # the loop has never had slices
             return
-        if self._drawn:
-            trained = self._drawn[0]
+        if pick is not None and pick.stretch is not None:
+            seat, position, size = pick.seat, (pick.number + 1) * self._batch_size, pick.size
         else:  # this batch wasn't drawn as a slice, so repeat what the syncer has said of the seat
-            trained = _Drawn(run.seat, run.position, run.part.size)
+            seat, position, size = run.seat, run.position, run.part.size
         self.progress = Sliced(
-            seat=trained.seat,
-            position=trained.position,
-            drawn=self._next_batch * self._batch_size,
-            whole_steps=before.whole_steps + trained.size,  # two steps on half batches make 1
+            seat=seat,
+            position=position,
+            drawn=self._next_number * self._batch_size,
+            whole_steps=(self.progress or Sliced()).whole_steps + size,  # two halves make 1
         )
 
-    def _next_slice(self, loader: LoaderState, epoch: int, loop_index: int) -> list[Any]:
-        """A list with the loop's batch `loop_index` of `epoch`; an empty list at the epoch's end.
+    # ------------------------------------------------------------ making the picks
 
-        Which batch of the shared order that is, and when the epoch ends, depends on the loop:
+    def pick(self, batch: int) -> Pick:
+        """What the site trains on as this batch of its loop, counted over all epochs."""
+        if not self._picks:
+            self._next_number = batch
+            self._picks[batch] = self._next_pick(is_first=True)
+        for missing in range(next(reversed(self._picks)) + 1, batch + 1):
+            self._picks[missing] = self._next_pick(is_first=False)
+        if batch in self._picks:
+            return self._picks[batch]
+        # This loader is read less often than the others, and has fallen behind them.
+        oldest, pick = next(iter(self._picks.items()))
+        return pick._replace(number=max(0, pick.number - (oldest - batch)))
 
-            loop                 batch of the order                 the loop's epoch ends
-            not shifted          `loop_index` of `epoch`            with the order's epoch
-            shifted              `_next_batch`, in any epoch        after `epoch_length` batches
-            shifted, no length   `loop_index + _shift` of `epoch`   with the order's epoch
-
-        If the seat has no samples in that batch, the loop skips it and becomes more shifted.
-        """
+    def _next_pick(self, is_first: bool) -> Pick:
         run = self._run_progress()
-        epoch_length = loader.num_batches  # 0 if the sampler has no length
-        if run.seat != self._seat:
-            self._take_seat(run, loop_index)
-        order_epoch = epoch
-        while True:
-            if self._has_own_epochs(epoch_length) and loop_index >= epoch_length:
-                return []
-            self._skip_to_slice(run.stretches)  # this may shift the loop
-            has_own_epochs = self._has_own_epochs(epoch_length)
-            if has_own_epochs:
-                order_epoch, order_index = divmod(self._next_batch, epoch_length)
-            else:
-                order_index = loop_index + self._shift
-            # Read that one batch of the shared order. There is none beyond the epoch's end.
-            batches = list(loader.common.between(order_epoch, order_index, order_index + 1))
-            # If the sampler has fewer batches than it said, skip on towards its next epoch.
-            is_epoch_short = not batches and has_own_epochs and order_index > 0
-            if not batches and not is_epoch_short:  # the epoch has ended
-                if not epoch_length:  # without a length, a shift only works within one epoch
-                    self._shift = 0
-                return []
-            self._next_batch += 1
-            own = self._draw_slice(batches[0], order_index) if batches else None
-            if own is not None:
-                return [own]
-            self._shift += 1  # the order has moved on, but the loop has got nothing
+        if run.stretches:
+            self._take_seat(run)
+        elif is_first:
+            self._move_to(max(self._next_number, self._start_without_slices(run)))
+        if is_first and run.has_resumed:  # the script has moved its stream there by itself
+            self._num_to_skip = 0
+        pick = self._next_slice(run) if run.stretches else self._next_whole_batch(run)
+        self._next_number += 1
+        return pick
 
-    def _has_own_epochs(self, epoch_length: int) -> bool:
-        """Whether the loop's epochs end by its own count, and not where those of the order end."""
-        return self._shift != 0 and epoch_length > 0
+    def _move_to(self, number: int) -> None:
+        """Go on at this batch of the order. A stream can't go back, so it then just goes on."""
+        self._num_to_skip += max(0, number - self._next_number)
+        self._next_number = number
 
-    def _take_seat(self, run: RunProgress, loop_index: int) -> None:
-        """Continue from where the seat that the run has given this site had stopped."""
-        is_first_seat = self._seat is None
-        loop_count = loop_index if is_first_seat else self._next_batch - self._shift
-        if is_first_seat and not run.position:  # the loop begins with the run
-            self._next_batch = loop_index
-        else:
-            self._next_batch = run.position // self._batch_size
+    def _start_without_slices(self, run: RunProgress) -> int:
+        """The batches that this seat has read before a restart, or that an earlier run has read."""
+        assignment = self._assignment
+        if run.stream_position or assignment.ends_itself or not run.in_steps:
+            return run.stream_position
+        return run.skipped * assignment.accumulation * assignment.division
+
+    def _next_whole_batch(self, run: RunProgress) -> Pick:
+        is_shared = self.takes_turns and run.shares_data
+        while is_shared and not self._is_own_turn(run):
+            self._move_to(self._next_number + 1)
+        return Pick(self._next_number, self._num_to_skip, is_shared)
+
+    def _is_own_turn(self, run: RunProgress) -> bool:
+        """Whether the next batch is this seat's. Seats that were added later also get turns."""
+        num_seats = self._num_sites + bisect_right(run.added_at, self._next_number)
+        return self._next_number % num_seats == run.seat % num_seats
+
+    def _take_seat(self, run: RunProgress) -> None:
+        """If the run has given this site another seat, continue from where that had stopped."""
+        begins_with_run = self._seat is None and not run.position
+        if run.seat != self._seat and not begins_with_run:
+            self._move_to(run.position // self._batch_size)
         self._seat = run.seat
-        self._shift = self._next_batch - loop_count
+
+    def _next_slice(self, run: RunProgress) -> Pick:
+        """Skip to the next batch in which the seat has samples, and pick those."""
+        while True:
+            self._skip_to_slice(run.stretches)
+            size = self._stretch.part.size
+            if self._stretch.period != self._batch_size:
+                batch = range(max(1, self._job.data.batch_size))
+                size = len(self._repeated_slice(self._stretch, batch, self._next_number))
+                size /= len(batch)
+            if size:
+                break
+            self._move_to(self._next_number + 1)
+        stays_whole = self._num_steps < self.num_whole_steps
+        self.has_sliced |= size < 1 and not stays_whole
+        return Pick(
+            self._next_number, self._num_to_skip, True, self._stretch, run.seat, size, stays_whole
+        )
 
     def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
         """Skip to the next batch of which the seat has a slice.
@@ -169,47 +209,74 @@ class Slicer:
         """
         ends = [*(stretch.first_sample for stretch in stretches[1:]), math.inf]
         for stretch, end in zip(stretches, ends, strict=True):
-            first = max(self._next_batch, ceil_div(stretch.first_sample, self._batch_size))
+            first = max(self._next_number, ceil_div(stretch.first_sample, self._batch_size))
             has_slice = stretch.part.size > 0
             if has_slice and first * self._batch_size < end:
-                self._shift += first - self._next_batch
-                self._next_batch, self._stretch = first, stretch
+                self._move_to(first)
+                self._stretch = stretch
                 return
 
-    def _draw_slice(self, batch: Any, index: int) -> Any:
-        """What the loop gets of batch `index` of an epoch; None if the seat has no samples in it.
+    # ------------------------------------------------------------ a loader with a sampler
 
-        The slice is noted in `_drawn`, even during the first steps, which get the whole batch.
+    def epoch(
+        self, loader: LoaderState, epoch: int, first_batch: int, num_drawn: int
+    ) -> Iterator[Any]:
+        """The site's batches for the rest of the loop's `epoch`, after its first `num_drawn`.
+        `first_batch` is the loop's own number for the epoch's first batch.
+
+        Which batch of the shared order the loop gets, and when its epoch ends, depends on the loop:
+
+            loop                 batch of the order               the loop's epoch ends
+            not shifted          `index` of `epoch`               with the order's epoch
+            shifted              the pick's, in any epoch         after as many batches as usual
+            shifted, no length   `index + shift` of `epoch`       with the order's epoch
         """
-        part = self._stretch.part  # a range of fractions, such as 0.0 to 0.7 of each batch
-        min_samples = self._job.least_rows
-        if not isinstance(batch, list):  # only a list of indices can be cut
-            own, size = batch, part.size
-        elif self._stretch.period == self._batch_size:  # the usual case: one slice in each batch
-            own, size = part.of(batch, min_samples), part.size
-        else:
-            own = self._repeated_slice(batch, index)
-            if not own:
-                return None
-            if len(own) < min_samples:
-                own = batch[:min_samples]  # too few to train on, so overlap with other sites
-            size = len(own) / len(batch)
-        assert self._seat is not None
-        self._drawn.append(_Drawn(self._seat, self._next_batch * self._batch_size, size))
-        if len(self._drawn) > 1 + self.num_prefetched:
-            self._drawn.popleft()
-        if self._num_steps < self.num_whole_steps:
-            return batch
-        self.has_sliced |= size < 1
-        return own
+        length = loader.num_batches  # 0 if the sampler has no length
+        own_order: Iterator[Any] | None = None
+        for index in count(num_drawn):
+            pick = self.pick(first_batch + index)
+            shift = pick.number - (first_batch + index)
+            if not pick.is_shared:
+                own_order = own_order or loader.own_epoch(first=index)
+                batches = list(islice(own_order, 1))
+            elif shift and length:
+                batches = self._read_shifted(loader, pick) if index < length else []
+            else:
+                batches = self._read(loader, pick, epoch, index + max(0, shift - loader.used_shift))
+            if not batches:
+                loader.used_shift = shift  # without a length, a shift only works within one epoch
+                return
+            yield from batches
 
-    def _repeated_slice(self, batch: list[Any], index: int) -> list[Any]:
+    def _read_shifted(self, loader: LoaderState, pick: Pick) -> list[Any]:
+        epoch, index = divmod(pick.number, loader.num_batches)
+        # A sampler may have fewer batches than it has said. Then repeat an earlier one.
+        while not (batches := self._read(loader, pick, epoch, index)) and index:
+            index //= 2
+        return batches
+
+    def _read(self, loader: LoaderState, pick: Pick, epoch: int, index: int) -> list[Any]:
+        """A list with the site's part of one batch of the order; empty beyond the epoch's end."""
+        batches = loader.common.between(epoch, index, index + 1)
+        return [self._cut(batch, pick, index) for batch in batches]
+
+    def _cut(self, batch: Any, pick: Pick, index: int) -> Any:
+        """What the loop gets of batch `index` of an epoch."""
+        if pick.stretch is None or pick.stays_whole or not isinstance(batch, list):
+            return batch  # only a list of indices can be cut
+        if pick.stretch.period == self._batch_size:  # the usual case: one slice in each batch
+            return pick.stretch.part.of(batch, self.least_samples)
+        own = self._repeated_slice(pick.stretch, batch, index)
+        # If they are too few to train on, overlap with other sites.
+        return own if len(own) >= self.least_samples else batch[: self.least_samples]
+
+    def _repeated_slice(self, stretch: Stretch, batch: Sequence[Any], index: int) -> list[Any]:
         """The seat's samples if another site has smaller batches, so that the slice repeats.
 
         With a period of 4 and the first half as the slice, a batch of 8 gives samples 0, 1, 4, 5.
         """
-        period = self._stretch.period
-        offsets = self._stretch.part.of(range(period), least_rows=0)
+        period = stretch.period
+        offsets = stretch.part.of(range(period), least_rows=0)
         first = index * self._batch_size
         # A site's processes take turns with the samples, so sample n is at `first + n * stride`.
         stride = max(1, self._job.replicas)

@@ -38,6 +38,7 @@ from atoll.core.events import NEVER
 from atoll.core.method.interface import MemberView, RunView
 from atoll.core.plans import NO_PLAN, Plan, difference
 from atoll.core.quality import UNKNOWN, Extent
+from atoll.core.received import StreamWindow
 from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM
 from atoll.core.settings import RunSettings
 from atoll.core.workload.iid import RecentLosses, Signs
@@ -83,7 +84,13 @@ class Life:
     reached: list[Reached] = field(default_factory=list)
     """A plain loop's position at each reported step that may still be merged."""
     checksums: dict[int, str] = field(default_factory=dict)
-    """Checksums of its inputs, by the first batch that each covers (`batch_check.py`)."""
+    """Checksums of its main input, by the first batch that each covers (`batch_check.py`)."""
+    input_checksums: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    """The same for each of its inputs that varies."""
+    stream_windows: list[StreamWindow] = field(default_factory=list)
+    """Sketches of its streams, which have to agree with the other sites' (`batch_check.py`)."""
+    has_resumed: bool = False
+    """Whether its loop's stream began elsewhere than the first one in its seat."""
     stream_logged_at_step: int = 0
     """Its step when its position in a stream was last recorded, see `seats.py`."""
 
@@ -217,6 +224,8 @@ class WorkloadState(_WithView):
     # ---- The check that no two sites train on the same batches (`batch_check.py`)
     num_batch_mismatches: int = 0
     """How often two sites' batches were compared and differed, as they should."""
+    num_unclear_comparisons: int = 0
+    """How often their main inputs differed, but another input didn't."""
 
     # ---- How far the run has come (`progress.py`). See the table at the top of this file.
     unmerged_work: float = 0.0

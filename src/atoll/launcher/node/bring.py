@@ -5,11 +5,13 @@ the folder of each part (the syncer or a site), and `start.sh` runs this file fr
 
     atoll-packages/
         DIGEST/atoll/        the package, as it is on the user's machine
-        needs-HASH/          the dependencies that this Python lacks, or has in too old a version
+        adds-HASH/           what Atoll imports in the trainer's process, if this Python lacks it
+        needs-HASH/          the other dependencies that it lacks, or has in too old a version
 
-This script installs the missing dependencies with pip, and prints the Bash command that puts both
-folders on `PYTHONPATH`. The trainer's own torch and NumPy are never replaced, because the trainer's
-other packages were built against them.
+This script installs the missing dependencies with pip, and prints the Bash command that exports
+their folders. The trainer's process only sees the first two, which never hold a package that it has
+itself. If it has one of `IN_TRAINER` in too old a version, the user has to upgrade that. The third
+is for the supervisor and the syncer (`scripts/atoll.sh`).
 
 Any Python may start this file, so it needs nothing but the standard library of Python 3.8.
 """
@@ -31,10 +33,27 @@ from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 OLDEST_PYTHON = (3, 11)
+IN_TRAINER = (
+    "h11",
+    "msgspec",
+    "numba",
+    "numpy",
+    "obstore",
+    "psutil",
+    "safetensors",
+    "torch",
+    "websockets",
+)
+"""The dependencies that Atoll imports in the trainer's process."""
 NEVER_REPLACED = ("torch", "numpy")
+"""Even Atoll's own processes use the installed ones, because they are large."""
 FRAMEWORKS = ("torch", "jax")
 PIP_OPTIONS = ("--no-cache-dir", "--only-binary=:all:", "--no-user", "--no-input", "--retries=1")
 HOW_TO_ACTIVATE = "let --setup install your trainer, or activate its environment"
+NEWER_PYTHON = (
+    "create an environment there with a newer Python, as with `uv venv --python 3.12 ~/py312`, "
+    "install your trainer in it, and add --setup 'source ~/py312/bin/activate'"
+)
 
 
 def main(has_trainer: bool, requirements: list[str]) -> None:
@@ -48,19 +67,46 @@ def main(has_trainer: bool, requirements: list[str]) -> None:
         _refuse(f"{sys.executable} has no torch: {_how_to_activate()}")
     if sys.version_info < OLDEST_PYTHON:
         found = sys.version.split()[0]
-        _refuse(f"{sys.executable} is Python {found}, but Atoll needs 3.11: {_how_to_activate()}")
-    folders = [package]
+        _refuse(f"{sys.executable} is Python {found}, but Atoll needs 3.11: {NEWER_PYTHON}")
+    in_trainer = [each for each in requirements if has_trainer and _name_in(each) in IN_TRAINER]
+    _refuse_to_replace([each for each in in_trainer if not _is_met(each)])
+    added = _provide(in_trainer, package.with_name("adds"), may_replace=False)
+    path = os.pathsep.join(filter(None, [str(package), added, os.environ.get("PYTHONPATH")]))
+    os.environ["PYTHONPATH"] = path  # so that pip finds what was just added
+    sys.path += filter(None, [added])
+    own = _provide(requirements, package.with_name("needs"), may_replace=True)
+    variables = {"ATOLL_PYTHON": sys.executable, "PYTHONPATH": path, "ATOLL_OWN_PACKAGES": own}
+    print("\nexport", *(f"{name}={shlex.quote(value)}" for name, value in variables.items()))
+
+
+def _provide(requirements: list[str], prefix: Path, may_replace: bool) -> str:
+    """The folder with the requirements that aren't met, after installing them; empty if all are."""
     missing = [each for each in requirements if not _is_met(each)]
-    if missing:
-        # The folder is reused for as long as this environment stays the same.
-        environment = [sys.version, sys.prefix, *missing, *map(_version_of, NEVER_REPLACED)]
-        digest = hashlib.sha256(" ".join(environment).encode()).hexdigest()[:12]
-        dependencies = package.with_name(f"needs-{digest}")
-        if not dependencies.exists():
-            _install(missing, requirements, dependencies)
-        folders.append(dependencies)
-    path = os.pathsep.join(filter(None, [*map(str, folders), os.environ.get("PYTHONPATH")]))
-    print(f"\nexport ATOLL_PYTHON={shlex.quote(sys.executable)} PYTHONPATH={shlex.quote(path)}")
+    if not missing:
+        return ""
+    # The folder is reused for as long as this environment stays the same.
+    installed = sorted(f"{each.name}=={each.version}" for each in metadata.distributions())
+    environment = " ".join([sys.version, sys.prefix, *missing, *installed])
+    folder = Path(f"{prefix}-{hashlib.sha256(environment.encode()).hexdigest()[:12]}")
+    if not folder.exists():
+        _install(missing, requirements, folder, may_replace)
+    return str(folder)
+
+
+def _name_in(requirement: str) -> str:
+    return re.split("[>=]", requirement)[0]
+
+
+def _refuse_to_replace(requirements: list[str]) -> None:
+    """Exit if another version of one of these packages is installed."""
+    conflicts = [each for each in requirements if _version_of(_name_in(each))]
+    if conflicts:
+        found = ", ".join(f"{name} {_version_of(name)}" for name in map(_name_in, conflicts))
+        _refuse(
+            f"{sys.executable} has {found}, which Atoll can't use, and won't replace behind your "
+            f"trainer's back. Upgrade that there: {sys.executable} -m pip install "
+            + " ".join(map(shlex.quote, conflicts))
+        )
 
 
 def _version_of(name: str) -> str:
@@ -81,16 +127,13 @@ def _numbers_in(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
-def _install(missing: list[str], requirements: list[str], folder: Path) -> None:
+def _install(missing: list[str], requirements: list[str], folder: Path, may_replace: bool) -> None:
     """Install the missing packages and their dependencies into `folder`.
 
     pip works in a temporary folder that is renamed at the end, so `folder` is never incomplete.
     """
     pinned = {name: _version_of(name) for name in NEVER_REPLACED if _version_of(name)}
-    for requirement in missing:
-        name = requirement.partition(">=")[0]
-        if name in pinned:
-            _refuse(f"{sys.executable} has {name} {pinned[name]}, but Atoll needs {requirement}")
+    _refuse_to_replace([each for each in missing if _name_in(each) in pinned])
     print(f"atoll: installing {', '.join(missing)} into {folder}", file=sys.stderr)
     with TemporaryDirectory(prefix="draft-", dir=folder.parent) as drafts:
         report, draft = Path(drafts, "report.json"), Path(drafts, "packages")
@@ -100,6 +143,8 @@ def _install(missing: list[str], requirements: list[str], folder: Path) -> None:
         _pip(missing, "--dry-run", f"--report={report}", *requirements, *pins)
         chosen = (each["metadata"] for each in json.loads(report.read_bytes())["install"])
         versions = [f"{each['name']}=={each['version']}" for each in chosen]
+        if not may_replace:
+            _refuse_to_replace(versions)
         _pip(missing, "--no-deps", "--no-compile", f"--target={draft}", *versions)
         files = (path.relative_to(draft) for path in draft.rglob("*") if not path.is_dir())
         names = "".join(f"{folder.name}/{file}\0" for file in files)

@@ -15,6 +15,7 @@ import math
 import os
 import time
 import zlib
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -78,7 +79,7 @@ class SiteProgram:
 
     def _environment(self) -> dict[str, str]:
         # Python imports `sitecustomize.py` from this folder, which installs Atoll's hooks.
-        paths = [str(Path(boot.__file__).parent), os.environ.get("PYTHONPATH", "")]
+        paths = [str(Path(boot.__file__).parent), *trainers_path(os.environ)]
         curve_name = f"{self.name}-{self.invite.run_id[:12]}"  # for the trainer's loggers
         # In Weights & Biases the sites form a group, and a restart continues the same curve.
         wandb = {
@@ -96,7 +97,7 @@ class SiteProgram:
             **wandb,
             "PYTHONHASHSEED": seed,
             **os.environ,  # the user's variables override the defaults above
-            "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+            "PYTHONPATH": os.pathsep.join(paths),
             site.INVITE: self.invite_source,
             site.NAME: self.name,
             site.CHECKPOINT: str(self.checkpoint),
@@ -164,6 +165,12 @@ class SiteProgram:
                 return False
             time.sleep(POLL_S)
         return True
+
+
+def trainers_path(env: Mapping[str, str]) -> list[str]:
+    """The folders of the supervisor's `PYTHONPATH`, without the packages for Atoll alone."""
+    paths = env.get("PYTHONPATH", "").split(os.pathsep)
+    return [path for path in paths if path and path != env.get(site.OWN_PACKAGES)]
 
 
 def _final_loss(attempt: Attempt) -> float | None:

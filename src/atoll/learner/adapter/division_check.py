@@ -16,6 +16,7 @@ from torch import Size
 from atoll.core.job import Job
 from atoll.core.placeholders import Placeholders
 from atoll.core.workload.changes import TURN_OFF
+from atoll.learner.dataloader.dealing import WHOLE_STEPS
 
 UNSLICED_STEPS = 8
 """Warn after this many steps in a row whose inputs are no smaller than in the first step."""
@@ -48,6 +49,7 @@ class DivisionCheck:
         self._job, self._placeholders = job, placeholders
         self._whole: _BatchSize | None = None
         """The size of a whole batch, as measured in the first step."""
+        self._num_steps = 0
         self._num_unsliced = 0
         """How many steps in a row had whole batches, although they should have had slices."""
 
@@ -56,26 +58,28 @@ class DivisionCheck:
         slices. The first step always has whole batches, so it serves as the reference. The
         `num_prefetched` batches that the loader drew before slicing began are whole too.
         """
-        if not shapes:
+        self._num_steps += 1
+        is_too_late = self._whole is None and self._num_steps > WHOLE_STEPS  # for a reference
+        if not shapes or is_too_late:
             return
         # Compare batches and not steps, because a loop may raise its accumulation as it warms up.
-        batch_sizes = [shape[0] for shape in shapes]
-        size = _BatchSize(max(batch_sizes), max(shape.numel() for shape in shapes))
+        size = _BatchSize(max(shape[0] for shape in shapes), max(shape.numel() for shape in shapes))
         if self._whole is None:
             self._whole = size
-            self._check_placeholder(batch_sizes)
+            self._check_placeholder(shapes)
         is_whole = size.first_dim >= self._whole.first_dim and size.numel >= self._whole.numel
         self._num_unsliced = self._num_unsliced + 1 if is_sliced and is_whole else 0
         if self._num_unsliced == UNSLICED_STEPS + num_prefetched:
             log.warning(NOT_SLICED)
 
-    def _check_placeholder(self, batch_sizes: list[int]) -> None:
+    def _check_placeholder(self, shapes: Sequence[Size]) -> None:
         """Warn if the value of `{batch:N}` matches no batch size or accumulation of the job."""
-        job = self._job
+        job, batch_sizes = self._job, [shape[0] for shape in shapes]
         # The option may mean the batch size, the accumulation or their product, as stated or as
         # observed, and for one process or for all.
         stated = job.data.batch_size, job.accumulation, job.data.batch_size * job.accumulation
         numbers = {*batch_sizes, len(batch_sizes), sum(batch_sizes), *stated}
+        numbers.add(sum(shape.numel() for shape in shapes))  # it may count tokens
         numbers |= {number * job.replicas for number in numbers}
         if self._placeholders.division > 1 and self._placeholders.batch not in numbers:
             log.warning(WRONG_PLACEHOLDER, self._placeholders.batch)

@@ -5,29 +5,56 @@ few *windows* of `WINDOW_BATCHES` consecutive batches (`core/received.py`). Each
 computed on its device, and read at a later step. A window's checksum is keyed with a secret of the
 run, so it tells outsiders nothing about the data.
 
+Each tensor that varies between batches has a checksum of its own. One of them is the *main input*,
+which holds the samples. Only if that is the same at two sites are they stopped. Masks, positions,
+labels and noise may well be the same, so they are never the main input.
+
 A window is left out if equal checksums at two sites would prove nothing:
 
     its batches were prefetched before the site joined    they are the same everywhere
-    fewer than half of its batches are different          as with a tiny dataset
+    its main input differs in fewer than half of them     as with a tiny dataset
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from atoll.core.received import WINDOW_BATCHES, Received, is_worth_comparing, window_of
+from atoll.core.received import (
+    MOST_TENSORS,
+    WINDOW_BATCHES,
+    Received,
+    is_worth_comparing,
+    window_of,
+)
 from atoll.learner.device_scalars import DeviceScalars
+from atoll.learner.observing import Observing
 from atoll.tensors.shards import is_sharded
 
 MOST_VALUES = 2**16
 """A checksum covers only about this many evenly spaced values of a larger tensor."""
 HASH_MULTIPLIER = 0x2545F4914F6CDD1D
+NOT_SAMPLES = re.compile(
+    r"mask|position|pos_ids|label|target|type_ids|seq_?len|lengths|noise(?!d)|timestep|sigma"
+    r"|(^|/)(y|z|t|pos|eps|latent|h|hx|hidden|state)(/|$)"
+)
+"""Matches the usual names of the inputs that don't hold the samples."""
+
+
+class _Batch(NamedTuple):
+    """One call of a model in a window."""
+
+    number: int
+    model: int
+    """Which of the site's models was called."""
+    checksums: dict[str, Tensor]
+    """By the names of its tensors, with the likeliest main input first."""
 
 
 class _PendingWindow(NamedTuple):
@@ -35,8 +62,7 @@ class _PendingWindow(NamedTuple):
 
     first_batch: int
     salt: str
-    names_by_batch: list[list[str]]
-    """For each of its batches, the names of that batch's checksums."""
+    batches: list[_Batch]
 
 
 class Inputs:
@@ -58,30 +84,31 @@ class Inputs:
         self._num_batches = 0
         self._num_steps = 0
         self._step_shapes: list[torch.Size] = []
-        self._open_windows: dict[int, list[dict[str, Tensor]]] = {}
-        """The batches of each unfinished window, by the number of its first batch. A batch is
-        kept as one named checksum for each of its tensors.
-        """
+        self._open_windows: dict[int, list[_Batch]] = {}
+        """The batches of each unfinished window, by the number of its first batch."""
         self._copies = DeviceScalars()
         """A queue that copies groups of named numbers from the device, here one for each window."""
         self._pending: list[_PendingWindow] = []
         """The windows in `_copies`, in the same order."""
 
-    def see(self, batch: object) -> None:
+    def see(self, batch: object, model: int = 0) -> None:
         """Record a training batch. Tensors that were computed from the weights are ignored."""
-        tensors = [tensor for tensor in tensors_in(batch) if _is_data(tensor)]
-        if not tensors:
-            return
-        self._step_shapes.append(tensors[0].shape)
-        number = self._num_batches
-        self._num_batches += 1
-        first_batch = window_of(number)  # None between two windows
-        if self._key and first_batch is not None:
-            checksums = {f"{number}/{i}": _checksum(tensor) for i, tensor in enumerate(tensors)}
-            self._open_windows.setdefault(first_batch, []).append(checksums)
+        with Observing("the model's inputs"):
+            tensors = data_in(batch)
+            if not tensors:
+                return
+            self._step_shapes.append(next(iter(tensors.values())).shape)
+            number = self._num_batches
+            self._num_batches += 1
+            first_batch = window_of(number)  # None between two windows
+            if self._key and first_batch is not None:
+                checksums = {name: _checksum(tensors[name]) for name in [*tensors][:MOST_TENSORS]}
+                self._open_windows.setdefault(first_batch, []).append(
+                    _Batch(number, model, checksums)
+                )
 
     def end_step(self, salt: str = "") -> list[torch.Size]:
-        """Update `received`. Returns the shape of the first input in each of the step's batches.
+        """Update `received`. Returns the shape of the main input in each of the step's batches.
 
         Windows with a different `salt`, such as those from different epochs, never match.
         """
@@ -93,9 +120,10 @@ class Inputs:
             num_samples=before.num_samples + num_samples,
             first_step_samples=before.first_step_samples or num_samples,
         )
-        self._copy_finished_windows(salt)
-        for checksums in self._copies.take():  # those that have arrived, oldest first
-            self._record_window(self._pending.pop(0), checksums)
+        with Observing("the model's inputs"):
+            self._copy_finished_windows(salt)
+            for checksums in self._copies.take():  # those that have arrived, oldest first
+                self._record_window(self._pending.pop(0), checksums)
         return shapes
 
     def _copy_finished_windows(self, salt: str) -> None:
@@ -105,18 +133,50 @@ class Inputs:
                 continue
             batches = self._open_windows.pop(first_batch)
             if self._num_steps > self.prefetched_steps:
-                checksums = {name: value for batch in batches for name, value in batch.items()}
-                self._copies.give(checksums)
-                names_by_batch = [list(batch) for batch in batches]
-                self._pending.append(_PendingWindow(first_batch, salt, names_by_batch))
+                self._copies.give(
+                    {
+                        f"{batch.number}/{name}": checksum
+                        for batch in batches
+                        for name, checksum in batch.checksums.items()
+                    }
+                )
+                self._pending.append(_PendingWindow(first_batch, salt, batches))
 
     def _record_window(self, window: _PendingWindow, checksums: Mapping[str, float]) -> None:
-        """Combine a window's checksums into one, and put it in `received`."""
-        batches = [tuple(checksums[name] for name in names) for names in window.names_by_batch]
-        if is_worth_comparing(batches):
-            keyed = hmac.new(self._key, repr((window.salt, batches)).encode(), "sha256")
-            checksum = f"{window.salt}-{keyed.hexdigest()[:16]}"
-            self.received = self.received._replace(window=window.first_batch, checksum=checksum)
+        """Combine a window's checksums into one for each input, and put them in `received`."""
+        series: dict[tuple[int, str], list[float]] = {}
+        for batch in window.batches:
+            for name in batch.checksums:
+                series.setdefault((batch.model, name), []).append(
+                    checksums[f"{batch.number}/{name}"]
+                )
+        varying = {key: values for key, values in series.items() if len(set(values)) > 1}
+        # A GAN's two models each have a main input, and the sites are only alike if both are.
+        main: dict[int, tuple[int, str]] = {}
+        for model, name in varying:
+            if not NOT_SAMPLES.search(name):
+                main.setdefault(model, (model, name))
+        main_values = [(model, value) for model, key in main.items() for value in varying[key]]
+        if not is_worth_comparing(main_values):
+            return
+
+        def keyed(values: object) -> str:
+            return hmac.new(self._key, repr((window.salt, values)).encode(), "sha256").hexdigest()
+
+        self.received = self.received._replace(
+            window=window.first_batch,
+            checksum=f"{window.salt}-{keyed(main_values)[:16]}",
+            input_checksums=tuple(keyed(each)[:12] for each in varying.items())[:MOST_TENSORS],
+        )
+
+
+def data_in(batch: object) -> dict[str, Tensor]:
+    """A batch's tensors that weren't computed from the weights, by name. The likeliest main input
+    is first: it has a name that samples could have, and more than one dimension.
+    """
+    named = [(name, tensor) for name, tensor in _named_tensors(batch, "") if _is_data(tensor)]
+    named.sort(key=lambda each: (bool(NOT_SAMPLES.search(each[0])), each[1].dim() < 2))
+    return dict(named)
 
 
 def _is_data(tensor: Tensor) -> bool:
@@ -140,12 +200,20 @@ def _checksum(tensor: Tensor) -> Tensor:
 
 def tensors_in(batch: object) -> Iterator[Tensor]:
     """Yield the tensors in a batch, also from nested lists, tuples, dicts and dataclasses."""
+    return (tensor for _, tensor in _named_tensors(batch, ""))
+
+
+def _named_tensors(batch: Any, name: str) -> Iterator[tuple[str, Tensor]]:
+    """Yield each tensor with its path, such as "/queries/input_ids"."""
     if isinstance(batch, Tensor):
-        yield batch
-    elif isinstance(batch, Mapping):
-        yield from tensors_in(list(batch.values()))
+        yield name, batch
+        return
+    parts: Iterable[tuple[object, object]] = ()
+    if isinstance(batch, Mapping):
+        parts = batch.items()
     elif hasattr(type(batch), "__dataclass_fields__"):
-        yield from tensors_in([getattr(batch, field.name, None) for field in fields(batch)])  # type: ignore[arg-type]
+        parts = ((field.name, getattr(batch, field.name, None)) for field in fields(batch))
     elif isinstance(batch, list | tuple):
-        for part in batch:
-            yield from tensors_in(part)
+        parts = enumerate(batch)
+    for key, part in parts:
+        yield from _named_tensors(part, f"{name}/{key}")

@@ -40,7 +40,7 @@ from atoll.core.outcomes import Refused
 from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders
 from atoll.core.plans import Plan, Remarks
 from atoll.learner.adapter import output_remarks
-from atoll.learner.adapter.command_advice import placeholder_advice
+from atoll.learner.adapter.command_advice import advice_for
 from atoll.learner.adapter.division_check import DivisionCheck
 from atoll.learner.adapter.final_model import install_final_model, tell_loop_has_ended
 from atoll.learner.adapter.forwards import Forwards, num_tokens
@@ -48,8 +48,8 @@ from atoll.learner.adapter.inputs import Inputs
 from atoll.learner.adapter.job_defaults import check_job, completed_job
 from atoll.learner.dataloader.dealing import Dealer
 from atoll.learner.dataloader.loaders import inner_loader
-from atoll.learner.dataloader.sampler_hook import is_stream
 from atoll.learner.dataloader.site_streams import SiteStreams
+from atoll.learner.dataloader.sources import is_stream
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.join import count_processes, join_with, terms_of
@@ -104,6 +104,8 @@ class Site:
         """The run's settings; None until `assign` is called."""
         self._guesses = ""
         """For an unedited loop: what Atoll has guessed about the job, for display."""
+        self._share_advice = ""
+        """For an unedited loop: where its script could call `atoll.share`."""
         self._placeholders = NO_PLACEHOLDERS
         """What the launcher has put in for placeholders in the command, such as `{batch:8}`."""
         self._is_unedited_loop = False
@@ -193,6 +195,8 @@ class Site:
         # Choose this site's samples.
         self._dealer = Dealer(self._runtime, self._plan.job, self._plan.assignment)
         self.learner.hooks.append(self._dealer)  # so that closing the learner removes it
+        # Skipping the batches of a stream may take long, and mustn't look like a hang.
+        self._runtime.keep_alive_by(lambda: self._dealer.slicer.num_skipped)
         self._streams = SiteStreams(self._runtime, self._plan.job, self._plan.assignment)
         return self.learner
 
@@ -202,7 +206,7 @@ class Site:
             return None
         self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
         num_sites = self._terms.protocol.M
-        advice = placeholder_advice(self.job, self.assignment, num_sites)
+        advice = advice_for(self.job, self.assignment, num_sites, self._share_advice)
         # Texts for the user: Atoll's guesses, notes on the site's output files, and that advice.
         remarks = Remarks(self._guesses, output_remarks.as_text(), advice[:LONGEST_REMARK])
         return Plan(self.job, self.assignment, remarks)
@@ -257,6 +261,7 @@ class Site:
         """
         self._num_steps += 1
         self._check_step()
+        self._dealer.count_batches()
         self._record_inputs()
         counted_tokens = self._take_token_count()
         loss = self._forwards.loss if loss is None else loss
@@ -283,17 +288,23 @@ class Site:
         self._division_check.stepped(
             input_shapes, is_sliced, num_prefetched=self._dealer.num_drawn_early
         )
-        self._dealer.slicer.stepped()
         received = self._inputs.received._replace(
-            stream_position=stream.position if stream else 0,
+            stream_position=stream.position if stream else self._dealer.stream_position,
+            stream_windows=self._dealer.stream_windows,
             sliced=self._dealer.slicer.progress,
         )
         self._runtime.note_inputs(received)
 
     def _take_token_count(self) -> int:
-        """Return the tokens counted since the last step, and reset the count."""
-        tokens, self._step_tokens = self._step_tokens, 0
-        return tokens + self._forwards.end_step()
+        """Return the tokens counted since the last step, and reset the count.
+
+        If a watched model has shown no input, the step counts as one token, so that all such steps
+        count equally. That won't do for a run whose length is in tokens: `Learner.step` raises.
+        """
+        was_watched = not self._is_unedited_loop or self._num_steps > 1  # it joins in its first
+        tokens, self._step_tokens = self._step_tokens + self._forwards.end_step(was_watched), 0
+        may_guess = self._is_unedited_loop or self._runtime.run_progress.in_steps
+        return tokens or int(may_guess and self._forwards.is_watching)
 
     def _check_step(self) -> None:
         """Raise if the trainer doesn't do what it was assigned."""

@@ -1,23 +1,25 @@
-"""Chooses the batches that a site's training loader yields, so that the sites divide the dataset.
+"""Chooses the batches that a site's training loaders yield, so that the sites divide the data.
 
-`Site` creates one `Dealer`, and the hook in `sampler_hook.py` asks it for batches. The dealer keeps
-track of which loaders are for training, and runs their samplers with seeds that all sites share
-(`epochs.py`). `core/workload/dealing.py` then selects this site's batches, in one of three ways:
+`Site` creates one `Dealer`, and the watched iterators (`sources.py`) ask it for batches. The dealer
+keeps track of which of them are for training, and runs their samplers with seeds that all sites
+share (`epochs.py`). `core/workload/` then selects this site's batches, in one of four ways:
 
-    leased   whole batches, from ranges of samples (leases) that the syncer hands out
-    sliced   this site's slice of every batch
-    own      every batch, shuffled with a seed of this site's own
+    leased        whole batches, from ranges of samples (leases) that the syncer hands out
+    sliced        this site's slice of every batch
+    interleaved   whole batches, in turn with the other sites
+    own           every batch, shuffled with a seed of this site's own
 
-An *unedited loop* is a script without any call to Atoll, so the dealer has to find its training
-loaders. To *adopt* a loader is to begin providing its batches. Only the *main* loader is leased or
-sliced, and any other is read in the site's own order. An unedited loop's loader is adopted:
+A `Feed` is one input of every step, such as the labelled images. Most loops have one. A feed keeps
+its role when the loop creates a new iterator or a new loader for it. Only feeds are divided.
 
-    at the first step   as the main loader, if it is passed to `follow`
-    at its next batch   as the new main loader, if it has the main loader's dataset (`trains_on`)
-    after a step        if the loop has read from it (`_adopt_new_loaders`). It becomes the main
-                        loader if that is no longer read, and no other loader is new
+An *unedited loop* is a script without any call to Atoll, so the dealer has to find its feeds:
 
-A *stream* (a loader of an `IterableDataset`) has no sampler to replace, so it is left alone.
+    the loop reads a loader                    that loader is
+    in each of its first two steps             a feed (`follow`, `_drop_idle_feeds`)
+    with the dataset of a feed                 that feed's, from its first batch (`trains_on`)
+    instead of a feed, as for the next shard   that feed's, after one step (`_adopt_new_sources`)
+    only now and then                          read whole, in the site's own order
+    without gradients, or in `eval()` mode     left alone
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
-from itertools import islice
-from typing import Any, cast
+from dataclasses import dataclass, field, replace
+from itertools import count, islice
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -38,20 +40,19 @@ from torch.utils.data import DataLoader
 
 from atoll.core.job import Assignment, Job
 from atoll.core.messages import RunProgress
+from atoll.core.received import MOST_STREAMS, StreamWindow
 from atoll.core.workload.dealing import LoaderState
 from atoll.core.workload.epoch_ends import Epochs
 from atoll.core.workload.slicer import Slicer
+from atoll.core.workload.stream_epoch import StreamEpoch
 from atoll.learner.data import SharedSamples, reserve_for
 from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.epochs import SeededEpochs
+from atoll.learner.dataloader.fetching import BatchRequest
 from atoll.learner.dataloader.loaders import inner_loader, length_of
-from atoll.learner.dataloader.sampler_hook import (
-    WatchedSampler,
-    is_stream,
-    num_prefetched,
-    original_sampler,
-    samplers_read,
-)
+from atoll.learner.dataloader.sampler_hook import original_sampler
+from atoll.learner.dataloader.sketching import WindowSketches
+from atoll.learner.dataloader.sources import Source, is_stream, num_prefetched, sources_read
 from atoll.learner.runtime import LearnerRuntime
 
 PREFETCHED_STEPS = 2
@@ -61,11 +62,43 @@ WHOLE_STEPS = 2
 makes the model's inputs smaller."""
 
 
+@dataclass(eq=False)
+class Feed:
+    """One input of the loop's steps, over all epochs."""
+
+    data: object
+    """The `Source.data` of its iterators."""
+    order: int = 0
+    """Selects the seed of its sampler. Paired feeds have the same, so they shuffle alike."""
+    loader: DataLoader[Any] | None = None
+    state: LoaderState | None = None
+    """What has been drawn from `loader`; None for a stream."""
+    windows: WindowSketches = field(default_factory=WindowSketches)
+    epochs: Iterator[int] = field(default_factory=count)
+    began_at_s: float = 0.0
+    """When its current iterator began."""
+    num_taken: int = 0
+    """The batches that the loop has taken from it since its last step."""
+
+
+@dataclass(frozen=True)
+class _Iteration:
+    """How an iterator continues its feed."""
+
+    feed: Feed
+    num_begun: int
+    """The source's count of its epochs. With persistent workers, it has more than one."""
+    first_batch: int
+    """The loop's own number for the iterator's first batch, counted over all epochs."""
+    num_undealt: int
+    """How many of its batches stay as the script draws them."""
+
+
 class Dealer:
     """Provides a site's training batches.
 
     Call `set_main_loader` with the training loader, or `follow` for an unedited loop. Then call
-    `stepped` after each step. The learner calls `remove` when it closes.
+    `count_batches` and `stepped` after each step. The learner calls `remove` when it closes.
 
     `job` describes the site's dataset and batches, and `assignment` says how the site is to read
     them in this run. `learner.terms` are the run's settings.
@@ -73,10 +106,10 @@ class Dealer:
 
     def __init__(self, learner: LearnerRuntime, job: Job, assignment: Assignment) -> None:
         self._learner, self._job, self._assignment = learner, job, assignment
-        self._states = WeakKeyDictionary[DataLoader[Any], LoaderState]()
-        """The state of each loader whose batches the dealer provides."""
-        self._main_loader: DataLoader[Any] | None = None
-        """The loader that the job describes. Others are only shuffled with this site's seed."""
+        self._feeds: list[Feed] = []
+        self._iterations = WeakKeyDictionary[Source, _Iteration]()
+        self._others = WeakKeyDictionary[DataLoader[Any], LoaderState]()
+        """The training loaders that aren't feeds."""
         self._models: Sequence[nn.Module] = ()
         """The models of an unedited loop, from `follow`; otherwise empty."""
         self._training_flags: list[bool] = []
@@ -84,15 +117,16 @@ class Dealer:
         are the same, which also covers loops that train in `eval()` mode."""
         self._last_step_at_s = 0.0
         """When the last step ended."""
+        self._num_steps = 0
         self._seed_index: int | None = None
         """Part of the samplers' seeds: 0, unless the site's processes need different seeds to get
         different batches. None until the first training loader is known."""
-        self._num_adopted = Counter[int]()
-        """How many loaders of each length were adopted, so that each gets a different seed."""
+        self._num_adopted = Counter[tuple[int, int | None]]()
+        """How many loaders of each length and order were adopted, so that each gets a new seed."""
         self.num_drawn_early = 0
         """How many batches the loop may have drawn before `follow` was called."""
-        self.slicer = Slicer(job, self._run_progress)
-        """Cuts this site's slice out of each batch, for a "sliced" loader."""
+        self.slicer = Slicer(job, assignment, self._run_progress, learner.terms.protocol.M)
+        """Picks this site's slices or turns."""
         # The sites share no epochs if the run file sets the length, or gives each its own data.
         has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
         self.epochs = Epochs(job, assignment, self._run_progress, has_own_epochs, learner.progress)
@@ -112,116 +146,235 @@ class Dealer:
         return bool(self._models)
 
     @property
+    def _is_training(self) -> bool:
+        """Whether a batch that is drawn now is for training."""
+        flags = [model.training for model in self._models]
+        return torch.is_grad_enabled() and flags == self._training_flags
+
+    @property
     def epoch(self) -> int:
-        """The epoch that the main loader's latest lease belongs to."""
-        state = None if self._main_loader is None else self._states.get(self._main_loader)
-        return state.epoch if state else 0
+        """The epoch that the latest lease belongs to."""
+        return max((feed.state.epoch for feed in self._feeds if feed.state), default=0)
+
+    @property
+    def stream_position(self) -> int:
+        """Where a restart has to continue, in batches; 0 if slices or leases already say that."""
+        has_stream = any(feed.state is None for feed in self._feeds)
+        return self.slicer.stream_position if has_stream or self.slicer.takes_turns else 0
+
+    @property
+    def stream_windows(self) -> tuple[StreamWindow, ...]:
+        """The latest sketch of each stream, for the syncer to compare with other sites'."""
+        latest = enumerate(feed.windows.latest for feed in self._feeds[:MOST_STREAMS])
+        return tuple(StreamWindow(number, *window) for number, window in latest if window)
 
     def set_main_loader(self, loader: DataLoader[Any]) -> None:
-        """Make this the main training loader, and provide its batches from now on."""
-        self._main_loader = loader = inner_loader(loader)  # without accelerate's wrapper
-        self.slicer.num_prefetched = num_prefetched(loader)
+        """Make this the training loader, and provide its batches from now on."""
+        loader = inner_loader(loader)  # without accelerate's wrapper
         if self._seed_index is None:
             self._seed_index = self._choose_seed_index(original_sampler(loader))
-        self._adopt(loader)
+        self._feeds = self._feeds or [Feed(loader.dataset)]
+        self._give_loader(self._feeds[0], loader)
 
-    def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
+    def follow(self, models: Sequence[nn.Module], sources: Sequence[Source]) -> None:
         """Provide the batches of any loader that the loop reads while it trains these models,
-        beginning with `loader`.
+        beginning with `sources`, which it is reading now.
         """
         self._models, self._training_flags = models, [model.training for model in models]
-        in_use = samplers_read()  # those that the loop has drawn from so far
-        map_style = [watched for watched in in_use if not is_stream(watched.loader)]
-        ahead = [num_prefetched(watched.loader) for watched in in_use]
+        ahead = [
+            num_prefetched(source.loader) for source in sources_read() if source.loader is not None
+        ]
         self.num_drawn_early = 1 + max(ahead, default=0)  # accelerate holds one more
         self.slicer.num_whole_steps = WHOLE_STEPS
-        self._seed_index = self._choose_seed_index(map_style[-1].original if map_style else ())
-        # With several processes, only the first may have a loader. Then nothing is divided.
-        do_all_have_loaders = all(self._learner.exchange(loader is not None))  # an all-gather
-        if do_all_have_loaders and not is_stream(loader):
-            self.set_main_loader(cast(DataLoader[Any], loader))
+        samplers = [
+            original_sampler(source.loader)
+            for source in sources
+            if source.loader is not None and not source.is_stream
+        ]
+        self._seed_index = self._choose_seed_index(samplers[0] if samplers else ())
+        # With several processes, only the first may have a loader. Then it can't get leases.
+        do_all_have_loaders = all(self._learner.exchange(bool(sources)))  # an all-gather
+        if samplers and not do_all_have_loaders:
+            return
+        first_indices = [source.first_indices for source in sources]
+        self._feeds = [
+            Feed(source.data, first_indices.index(source.first_indices), windows=source.windows)
+            for source in sources
+        ]
+        self._take_over(sources, self._feeds, first_batch=0)
+        for source, feed in zip(sources, self._feeds, strict=True):
+            feed.num_taken = source.num_taken
 
     def stepped(self) -> None:
-        """Call this after each step."""
-        since_s, self._last_step_at_s = self._last_step_at_s, time.monotonic()
+        """Call this after the learner has been told of a step."""
         self.epochs.stepped(self._learner.progress)
-        if self._is_following:
-            self._adopt_new_loaders(since_s)
 
-    def _adopt_new_loaders(self, since_s: float) -> None:
-        """Adopt the loaders that the loop has begun to read since `since_s`. A loop may read
-        several at once, or create a new loader for each epoch or shard.
-        """
-        active = [
-            watched.loader
-            for watched in samplers_read(since_s)
-            if not (is_stream(watched.loader) or watched.is_exhausted)
-        ]
-        new = [loader for loader in active if not self.has_adopted(loader)]
-        is_main_active = any(loader is self._main_loader for loader in active)
-        if self._main_loader is not None and not is_main_active and len(new) == 1:
-            self._main_loader = new[0]  # it has replaced the main loader
-        for loader in new:
-            self._adopt(loader)
+    def count_batches(self) -> None:
+        """Call this after each step, before the learner is told. It updates the `slicer`."""
+        since_s, self._last_step_at_s = self._last_step_at_s, time.monotonic()
+        self._num_steps += 1
+        if self._is_following and self._num_steps == WHOLE_STEPS:
+            self._drop_idle_feeds()
+        elif self._is_following and self._num_steps > WHOLE_STEPS:
+            self._adopt_new_sources(since_s)
+        # `zip` may have taken one more batch from its first loader than the loop has trained on.
+        counts = [feed.num_taken for feed in self._feeds if feed.num_taken]
+        self.slicer.stepped(min(counts, default=0))
+        for feed in self._feeds:
+            feed.num_taken = 0
 
     def remove(self) -> None:
         """Give the loaders their original behaviour back."""
         sampler_hook.remove_dealer(self)
         self._undo.close()
 
-    # ------------------------------------------------------------ for the hook
+    # ------------------------------------------------------------ finding the feeds
+
+    def _drop_idle_feeds(self) -> None:
+        """Forget the loaders that were only read once, such as for a fixed validation batch."""
+        self._feeds = [feed for feed in self._feeds if feed.num_taken] or self._feeds
+        for source, iteration in list(self._iterations.items()):
+            if iteration.feed not in self._feeds:
+                del self._iterations[source]
+                source.epoch = None
+
+    def _adopt_new_sources(self, since_s: float) -> None:
+        """Adopt the loaders that the loop has begun to read since `since_s`."""
+        active = [source for source in sources_read(since_s) if not source.is_exhausted]
+        in_use = [self._iterations[source].feed for source in active if source in self._iterations]
+        idle = [feed for feed in self._feeds if feed not in in_use]
+        new = [
+            source
+            for source in active
+            if source not in self._iterations
+            if source.loader is None or source.loader not in self._others
+        ]
+        if new and len(new) == len(idle):
+            for source, feed in zip(new, idle, strict=True):
+                feed.num_taken += source.num_taken
+            self._take_over(new, idle, self._next_batch() - min(each.num_taken for each in new))
+            return
+        for source in new:
+            if source.loader is not None and not source.is_stream:
+                self._others[source.loader] = self._new_state(source.loader, feed=None)
+
+    def _take_over(
+        self, sources: Sequence[Source], feeds: Sequence[Feed], first_batch: int
+    ) -> None:
+        """Let iterators that the loop reads together continue these feeds. All change over at the
+        same batch, which none of them has drawn yet, so that paired batches stay paired.
+        """
+        num_undealt = max((source.num_drawn for source in sources), default=0)
+        for source, feed in zip(sources, feeds, strict=True):
+            self._iterations[source] = _Iteration(feed, source.num_begun, first_batch, num_undealt)
+            feed.began_at_s = time.monotonic()
+            if source.is_stream:
+                feed.data, feed.loader, feed.state = source.data, source.loader, None
+                source.windows = feed.windows
+                source.epoch = StreamEpoch(self.slicer, first_batch, source.num_taken, num_undealt)
+            elif source.loader is not None and source.loader is not feed.loader:
+                self._give_loader(feed, source.loader)
+
+    def _next_batch(self) -> int:
+        """The loop's own number for its next batch."""
+        return self.slicer.num_trained + min(feed.num_taken for feed in self._feeds)
+
+    def _feed_of(self, source: Source) -> Feed | None:
+        """The feed that a new iterator continues. If two would fit, they take turns."""
+        fitting = [feed for feed in self._feeds if feed.loader is source.loader is not None]
+        if not fitting and (self._is_following or source.loader is None):
+            fitting = [feed for feed in self._feeds if feed.data is source.data]
+        return min(fitting, key=lambda feed: feed.began_at_s, default=None)
+
+    # ------------------------------------------------------------ for the sources
 
     def has_adopted(self, loader: DataLoader[Any]) -> bool:
         """Whether the dealer provides this loader's training batches."""
-        return loader in self._states
+        return loader in self._others or any(feed.loader is loader for feed in self._feeds)
 
-    def trains_on(self, watched: WatchedSampler) -> bool:
-        """Whether the batch that this sampler is about to yield is for training."""
-        is_in_training_mode = [model.training for model in self._models] == self._training_flags
-        if not (torch.is_grad_enabled() and is_in_training_mode):
+    def may_train_on(self, source: Source) -> bool:
+        """Whether a source that is being created may turn out to be for training. A loop may only
+        call `model.train()` after it has taken an epoch's first batch.
+        """
+        return self._is_training or (torch.is_grad_enabled() and bool(self._feed_of(source)))
+
+    def trains_on(self, source: Source) -> bool:
+        """Whether the dealer decides on the batch that this source is about to draw."""
+        if source.epoch is not None:  # a stream that has been taken over
+            return True
+        if not self._is_training:
             return False
-        loader, main = watched.loader, self._main_loader
-        has_main_dataset = main is not None and loader.dataset is main.dataset
-        if self._is_following and has_main_dataset and not self.has_adopted(loader):
-            self.set_main_loader(loader)  # a new loader for another epoch
-        return self.has_adopted(loader)
+        if source.loader is None and not self._feeds:  # `atoll.share` in a loop that calls Atoll
+            self._feeds, self.slicer.takes_turns = [Feed(source.data)], True
+        iteration = self._iterations.get(source)
+        if iteration is None or iteration.num_begun != source.num_begun:
+            feed = iteration.feed if iteration else self._feed_of(source)
+            if feed is None:
+                return source.loader is not None and source.loader in self._others
+            self._take_over([source], [feed], self._next_batch() - source.num_taken)
+        return source.num_drawn >= self._iterations[source].num_undealt
 
-    def batches(self, watched: WatchedSampler, num_drawn: int) -> Iterator[Any]:
-        """This site's remaining batches of an epoch, of which `num_drawn` have been drawn."""
-        state = self._states[watched.loader]
+    def batches(self, source: Source) -> Iterator[Any]:
+        """This site's remaining batches of the source's epoch, as lists of indices."""
+        iteration = self._iterations.get(source)
+        if iteration is None:
+            assert source.loader is not None
+            return self._others[source.loader].own_epoch(source.num_drawn)
+        state, epoch = iteration.feed.state, next(iteration.feed.epochs)
+        assert state is not None
         if state.leases is not None:
-            return state.leased_epoch(num_drawn, self.epochs)
-        if state.is_sliced:
-            return self.slicer.epoch(state, num_drawn)
-        return state.own_epoch(num_drawn)
+            return state.leased_epoch(source.num_drawn, self.epochs)
+        if self._assignment.reading in ("sliced", "interleaved"):
+            return self.slicer.epoch(state, epoch, iteration.first_batch, source.num_drawn)
+        return state.own_epoch(source.num_drawn)
 
-    # ------------------------------------------------------------ adopting a loader
+    def request(self, source: Source) -> BatchRequest:
+        """What to fetch as the next batch of a stream."""
+        assert source.epoch is not None
+        is_divided = self._assignment.reading == "sliced" or self.slicer.takes_turns
+        is_shared = is_divided and self._run_progress().shares_data
+        return BatchRequest(
+            part=source.epoch.slice_ahead(source.num_requested),
+            least_samples=self.slicer.least_samples,
+            own_seed="" if is_shared else str(self._learner.data_seed),
+        )
 
-    def _adopt(self, loader: DataLoader[Any]) -> None:
-        """Begin to provide a loader's batches, and request leases for them if the run has any."""
+    def delivered(self, source: Source) -> None:
+        """Note that the loop has taken a batch from this source."""
+        if iteration := self._iterations.get(source):
+            iteration.feed.num_taken += 1
+
+    # ------------------------------------------------------------ a loader with a sampler
+
+    def _give_loader(self, feed: Feed, loader: DataLoader[Any]) -> None:
+        assert not is_stream(loader)
+        feed.data, feed.loader, feed.state = loader.dataset, loader, self._new_state(loader, feed)
+
+    def _new_state(self, loader: DataLoader[Any], feed: Feed | None) -> LoaderState:
+        """Prepare to provide a loader's batches, and request leases if the run has any for it."""
         learner, job, length = self._learner, self._job, length_of(loader)
         # The samples that one of this loader's batches uses up, in all of the site's processes.
         batch_samples = replace(job.data, num_batches=length).samples_in_batch(job.replicas)
-        self._num_adopted[length] += 1
-        reading = self._assignment.reading if loader is self._main_loader else "own"
-        leases = self._request_leases(loader, batch_samples) if reading == "leased" else None
-        sampler = original_sampler(loader)
-        seed_index = self._seed_index or 0
+        is_leased = feed is not None and self._assignment.reading == "leased"
+        sampler, order = original_sampler(loader), feed.order if feed else None
+        # Paired feeds are adopted one after the other, and have to get the same seeds.
+        num_paired = max(1, sum(other.order == order for other in self._feeds))
+        number = self._num_adopted[length, order] // num_paired
+        self._num_adopted[length, order] += 1
+        seed_index = f"{self._seed_index or 0}{f'/{order}' if order != 0 else ''}"
         # In its own order, site number k (its seat) begins k/num_sites of the way into each epoch.
         seat = 0 if learner.terms.has_own_data else learner.run_progress.seat
         num_sites = learner.terms.protocol.M
-        start = (seat * length // num_sites) % max(1, length)
-        self._states[loader] = LoaderState(
+        return LoaderState(
             # Two orders of the batches: the one that all sites share, and this site's own.
             common=SeededEpochs(sampler, f"{learner.run_seed}/{seed_index}"),
-            own=SeededEpochs(
-                sampler, f"{learner.data_seed}/{seed_index}/{self._num_adopted[length]}"
-            ),
+            own=SeededEpochs(sampler, f"{learner.data_seed}/{seed_index}/{number + 1}"),
             num_batches=length_of(sampler),
             batch_samples=batch_samples,
-            start=start,
-            leases=leases,
-            is_sliced=reading == "sliced",
+            start=(seat * length // num_sites) % max(1, length),
+            leases=self._request_leases(loader, batch_samples) if is_leased else None,
+            seat=seat,
+            num_sites=num_sites,
         )
 
     def _request_leases(
@@ -262,8 +415,7 @@ class Dealer:
         if learner.data_group.num_groups == 1:  # all of the site's processes read the same batches
             return 0
         # Compare the sampler's first two batches, drawn with the run's seed and with the script's.
-        seeded = SeededEpochs(sampler, str(learner.run_seed))
-        with_run_seed = repr(list(seeded.between(epoch=0, first=0, stop=2)))
+        with_run_seed = repr(list(SeededEpochs(sampler, str(learner.run_seed)).between(0, 0, 2)))
         with_own_seed = repr(list(islice(sampler, 2)))
         of_all_processes = learner.exchange([with_run_seed, with_own_seed])  # an all-gather
         # Among the processes that would get the same batches from the run's seed, each takes the

@@ -16,10 +16,11 @@ the script gave it.
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import numpy as np
@@ -28,12 +29,47 @@ from torch.overrides import TorchFunctionMode
 
 CHUNK_BATCHES = 16
 """How many batches are drawn at once, because swapping the generators is slow."""
+MOST_KEPT_BATCHES, MOST_KEPT_SAMPLES = 2**15, 2**22
+"""How far back a site can read without running the sampler again. A lost site's leases are a few
+minutes behind, and a shuffle of ten million samples would block the training for seconds.
+"""
 RandomStates = tuple[Any, Any, torch.Tensor]
 
 
+class Seeds(NamedTuple):
+    """A seed for each of the global generators."""
+
+    python: str
+    numpy: str
+    torch: str
+
+    @classmethod
+    def of(cls, seed: str) -> Seeds:
+        """The same seed for all three."""
+        return cls(seed, seed, seed)
+
+
+class PrivateRandom:
+    """States of the global generators, for code whose random numbers mustn't depend on what else
+    the script draws.
+    """
+
+    def __init__(self, seeds: Seeds) -> None:
+        self._states = _states_for(seeds)
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Run a block with these states, and leave the script's untouched."""
+        saved = _swap(self._states)
+        try:
+            yield
+        finally:
+            self._states = _swap(saved)
+
+
 class SeededEpochs:
-    """A sampler's batches, by epoch and batch number. Going back within an epoch reruns the sampler
-    from the start of that epoch.
+    """A sampler's batches, by epoch and batch number. Going back further than the batches that are
+    kept reruns the sampler from the start of that epoch.
     """
 
     def __init__(self, sampler: Any, seed: str) -> None:
@@ -41,32 +77,32 @@ class SeededEpochs:
         self._epoch = -1
         """The epoch that `_source` yields; -1 before the first."""
         self._source: Iterator[Any] = iter(())
-        self._first = 0
-        self._drawn: list[Any] = []
-        """The batches from number `_first` on that have been taken from `_source`."""
-        self._states = _states_for(seed)
-        """The sampler's states of the global generators, which are swapped in while it runs."""
+        self._num_drawn = 0
+        """How many batches have been taken from `_source`."""
+        self._kept = deque[Any]()
+        """The last of those batches."""
+        self._random = PrivateRandom(Seeds.of(seed))
         self._generators = _SeededGenerators(seed)
 
     def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
         """Yield an epoch's batches from number `first` up to `stop`, or until the sampler ends."""
         number = first
         while number < stop:
-            if epoch != self._epoch or number < self._first:
+            if epoch != self._epoch or number < self._num_drawn - len(self._kept):
                 self._begin(epoch)
-            if number >= self._first + len(self._drawn):
-                self._draw_from(number)
-            if not self._drawn:
+            if number >= self._num_drawn:
+                self._draw_until(number + CHUNK_BATCHES)
+            if number >= self._num_drawn:
                 return
-            yield self._drawn[number - self._first]
+            yield _copied(self._kept[number - self._num_drawn])  # a dataset may change its list
             number += 1
 
     def _begin(self, epoch: int) -> None:
         """Restart the sampler at the beginning of this epoch."""
         seed = f"{self._seed}/{epoch}"
-        self._epoch, self._first, self._drawn = epoch, 0, []
-        self._states, self._generators = _states_for(seed), _SeededGenerators(seed)
-        with self._seeded():
+        self._epoch, self._source, self._num_drawn, self._kept = epoch, iter(()), 0, deque()
+        self._random, self._generators = PrivateRandom(Seeds.of(seed)), _SeededGenerators(seed)
+        with self._random.in_use(), self._generators:
             inner = self._sampler
             while inner is not None:  # samplers wrap each other under these two names
                 if callable(getattr(inner, "set_epoch", None)):
@@ -75,24 +111,20 @@ class SeededEpochs:
                 inner = getattr(inner, "sampler", None) if batcher is None else batcher
             self._source = iter(self._sampler)
 
-    def _draw_from(self, number: int) -> None:
-        """Skip ahead to batch `number`, and replace `_drawn` with the next chunk of batches."""
-        num_skipped = number - self._first - len(self._drawn)
-        with self._seeded():
-            batches = islice(self._source, num_skipped, num_skipped + CHUNK_BATCHES)
-            # Copy each batch, because a sampler may reuse its list.
-            self._drawn = [batch[:] if type(batch) is list else batch for batch in batches]
-        self._first = number
+    def _draw_until(self, stop: int) -> None:
+        """Run the sampler up to batch `stop`, or to its end."""
+        with self._random.in_use(), self._generators:
+            for batch in islice(self._source, stop - self._num_drawn):
+                if not self._num_drawn:
+                    size = max(1, len(batch)) if isinstance(batch, list) else 1
+                    most = min(MOST_KEPT_BATCHES, MOST_KEPT_SAMPLES // size)
+                    self._kept = deque(maxlen=max(CHUNK_BATCHES, most))
+                self._kept.append(_copied(batch))  # a sampler may reuse its list
+                self._num_drawn += 1
 
-    @contextmanager
-    def _seeded(self) -> Iterator[None]:
-        """Run a block with the sampler's random numbers, and leave the script's untouched."""
-        saved = _swap(self._states)
-        try:
-            with self._generators:
-                yield
-        finally:
-            self._states = _swap(saved)
+
+def _copied(batch: Any) -> Any:
+    return batch[:] if type(batch) is list else batch
 
 
 class _SeededGenerators(TorchFunctionMode):
@@ -115,20 +147,18 @@ class _SeededGenerators(TorchFunctionMode):
         return function(*args, **options)
 
 
-@contextmanager
-def seeded(seed: str) -> Iterator[None]:
-    """Seed the global generators for this block, and restore their state afterwards."""
-    saved = _swap(_states_for(seed))
-    try:
-        yield
-    finally:
-        _swap(saved)
+def reseed(seed: str) -> None:
+    """Seed the global generators."""
+    _swap(_states_for(Seeds.of(seed)))
 
 
-def _states_for(seed: str) -> RandomStates:
-    number = crc32(seed.encode())
-    of_torch = torch.Generator().manual_seed(number).get_state()
-    return random.Random(number).getstate(), np.random.RandomState(number).get_state(), of_torch
+def _states_for(seeds: Seeds) -> RandomStates:
+    for_python, for_numpy, for_torch = (crc32(seed.encode()) for seed in seeds)
+    return (
+        random.Random(for_python).getstate(),
+        np.random.RandomState(for_numpy).get_state(),
+        torch.Generator().manual_seed(for_torch).get_state(),
+    )
 
 
 def _swap(states: RandomStates) -> RandomStates:

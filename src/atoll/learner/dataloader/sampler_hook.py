@@ -7,163 +7,165 @@ Every iterator of a `DataLoader` gets the indices of its batches from the privat
                                    -> the original sampler, before joining and for evaluation
 
 The subclasses of accelerate, torchdata and others all use that property. The loader and its sampler
-aren't modified, so `len(loader)` never changes. This is Atoll's only hook into data loading.
+aren't modified, so `len(loader)` never changes.
 
-The dealer picks this site's share of the samples. In an *unedited* loop, one that doesn't call
-Atoll, the training loader is only known at the first step, so all loaders are watched until then.
+A stream (an `IterableDataset`) has no indices. Its `WatchedSampler` yields requests for slices
+instead (`fetching.py`), and the patched `__next__` of the iterator unpacks the answers.
+
+In an *unedited* loop, one that doesn't call Atoll, the training loaders are only known at the first
+step, so all loaders are watched until then.
 
 `atoll run` imports this file into every process, so its top-level imports must stay light.
 """
 
 from __future__ import annotations
 
-import time
+import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import cache
-from itertools import count
-from typing import Any, Protocol
-from weakref import WeakSet
+from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, dataloader
+from torch.utils.data._utils import fetch
+
+from atoll.learner.dataloader import sources
+from atoll.learner.dataloader.fetching import current_fetch, fetch_slice, unwatched
+from atoll.learner.dataloader.sources import DealerProtocol, Source
+from atoll.learner.patching import wrap
+from atoll.learner.seeding import forget_common_seed
 
 INDEX_SAMPLER = "_index_sampler"
 """The name of the `DataLoader` property that is patched."""
+ITERATOR, FETCHER = "_BaseDataLoaderIter", "_IterableDatasetFetcher"
+"""The names of torch's classes that are patched."""
 _END = object()
 """What `next` returns when a sampler has no more batches."""
+_local = threading.local()
+"""Its `unopened` is a stream without workers, whose fetcher this thread is about to create."""
 
 
-class DealerProtocol(Protocol):
-    """The methods of `dealing.Dealer` that the hook calls."""
-
-    def has_adopted(self, loader: DataLoader[Any]) -> bool:
-        """Whether the dealer provides this loader's training batches."""
-
-    def trains_on(self, watched: WatchedSampler) -> bool:
-        """Whether the batch that this sampler is about to yield is for training."""
-
-    def batches(self, watched: WatchedSampler, num_drawn: int) -> Iterator[Any]:
-        """This site's remaining batches of an epoch, of which `num_drawn` have been drawn."""
-
-
-@dataclass
-class _HookState:
-    """What decides which loaders are watched. There is one per process, like the patch."""
-
-    dealer: DealerProtocol | None = None
-    """The joined site's dealer, whose loaders are always watched. None before joining."""
-    watches_all: Callable[[], bool] = lambda: False
-    """Whether to watch the other loaders too. `watch` sets this."""
-
-
-_state = _HookState()
-_live_samplers = WeakSet["WatchedSampler"]()
-"""The watched samplers whose iterator still exists."""
-
-
-class WatchedSampler:
-    """Replaces a loader's batch sampler. It records when the loop reads from the loader, and yields
-    the dealer's batches if they are for training.
-    """
+class WatchedSampler(Source):
+    """Replaces a loader's batch sampler, and yields the dealer's batches for training."""
 
     def __init__(self, loader: DataLoader[Any], original: Any) -> None:
-        self.loader, self.original = loader, original
-        self.batch_size = 1
-        """The size of the largest batch so far."""
-        self.last_read_at_s = 0.0
-        """When the loop last took a batch with gradients enabled; 0 if it hasn't yet."""
-        self.is_exhausted = False
+        super().__init__(loader, loader.dataset)
+        self.original, self._has_workers = original, loader.num_workers > 0
 
     def __len__(self) -> int:
         return len(self.original)
 
     def __iter__(self) -> Iterator[Any]:
-        if self.loader.num_workers or is_stream(self.loader):
-            from atoll.learner.seeding import forget_common_seed
-
+        self.begin()
+        if self.is_stream:
+            return (self.request()._replace(indices=indices) for indices in self.original)
+        if self._has_workers:
             # `atoll run` starts all sites with one seed, so that they prepare the same dataset.
-            # Workers and streams are about to copy the random state, which should differ by site.
+            # Workers are about to copy the random state, which should differ by site.
             forget_common_seed()
-        self.is_exhausted = False
-        _live_samplers.add(self)
         return self._draw()
 
     def _draw(self) -> Iterator[Any]:
         """Yield the original sampler's batches, or the dealer's from the moment it takes over."""
         batches: Iterator[Any] | None = None
         is_dealt = False
-        for number in count():
+        while True:
             # An unedited loop joins in the middle of an epoch, so ask again for every batch.
-            if not is_dealt and _state.dealer is not None and _state.dealer.trains_on(self):
-                batches = _state.dealer.batches(self, number)
-                is_dealt = True
+            dealer = sources.state.dealer
+            if not is_dealt and dealer is not None and dealer.trains_on(self):
+                batches, is_dealt = dealer.batches(self), True
             if batches is None:
                 batches = iter(self.original)
             batch = next(batches, _END)
-            # Workers prefetch when the iterator is made, whether or not anybody reads it.
-            is_read = number >= num_prefetched(self.loader) or batch is _END
-            if is_read and torch.is_grad_enabled():
-                self.last_read_at_s = time.monotonic()
             if batch is _END:
-                self.is_exhausted = True
                 return
-            if isinstance(batch, list):
-                self.batch_size = max(self.batch_size, len(batch))
+            is_list = isinstance(batch, list)
+            if not self.num_drawn:
+                self.first_indices = repr(batch)
+            self.batch_size = max(self.batch_size, len(batch) if is_list else 1)  # type: ignore[arg-type]
+            self.num_drawn += 1
             yield batch
 
 
 def watch(is_wanted: Callable[[], bool]) -> None:
     """Watch the iterators of all loaders that are created while `is_wanted()` is true."""
-    _state.watches_all = is_wanted
+    sources.state.watches_all = is_wanted
     install()
 
 
 def set_dealer(dealer: DealerProtocol) -> None:
     """Take the training batches from this dealer. It replaces the dealer of an earlier training."""
-    _state.dealer = dealer
+    sources.state.dealer = dealer
 
 
 def remove_dealer(dealer: DealerProtocol) -> None:
     """Undo `set_dealer`, unless another dealer has replaced this one since."""
-    if _state.dealer is dealer:
-        _state.dealer = None
+    if sources.state.dealer is dealer:
+        sources.state.dealer = None
 
 
 @cache
 def install() -> None:
-    """Patch `DataLoader`, once. If torch no longer has the property, `loaders.py` reports that."""
+    """Patch torch, once. If it no longer has one of these names, `loaders.py` reports that."""
     original = vars(DataLoader).get(INDEX_SAMPLER)
-    if not isinstance(original, property):
+    iterator, fetcher = getattr(dataloader, ITERATOR, None), getattr(fetch, FETCHER, None)
+    if not isinstance(original, property) or iterator is None or fetcher is None:
         return
 
     def index_sampler(loader: DataLoader[Any]) -> Any:
-        sampler = original.__get__(loader)
-        is_dealt = _state.dealer is not None and _state.dealer.has_adopted(loader)
-        if is_dealt or _state.watches_all():
-            return WatchedSampler(loader, sampler)
-        return sampler
+        sampler, state = original.__get__(loader), sources.state
+        if current_fetch() is not None:  # a loader inside a stream is divided with that stream
+            return sampler
+        is_dealt = state.dealer is not None and state.dealer.has_adopted(loader)
+        return WatchedSampler(loader, sampler) if is_dealt or state.watches_all() else sampler
 
     setattr(DataLoader, INDEX_SAMPLER, property(index_sampler))
+    wrap(iterator, "__init__", _create_iterator)
+    wrap(iterator, "__next__", _next_batch)
+    wrap(fetcher, "__init__", _create_fetcher)
+    wrap(fetcher, "fetch", fetch_slice)
+
+
+def _create_iterator(original: Callable[..., None], iterator: Any, loader: Any) -> None:
+    """Give a stream's workers the same seeds at all sites."""
+    original(iterator, loader)
+    source = getattr(iterator, INDEX_SAMPLER)
+    if not (isinstance(source, Source) and source.is_stream):
+        return
+    source.use_common_random_numbers()
+    if not loader.num_workers:
+        _local.unopened = source
+    elif loader.generator is None:
+        with source.random_numbers():
+            iterator._base_seed = int(torch.randint(2**62, (), device="cpu"))  # noqa: SLF001
+
+
+def _create_fetcher(original: Callable[..., None], *args: Any, **options: Any) -> None:
+    """A fetcher calls the stream's `__iter__`, which may shuffle."""
+    source = vars(_local).pop("unopened", None)
+    if source is None:
+        original(*args, **options)
+        return
+    with source.random_numbers(), unwatched():
+        original(*args, **options)
+
+
+def _next_batch(original: Callable[[Any], Any], iterator: Any) -> Any:
+    source = getattr(iterator, INDEX_SAMPLER, None)
+    if not isinstance(source, Source):
+        return original(iterator)
+    if source.is_stream:
+        return source.next_of_stream(lambda: original(iterator))
+    try:
+        batch = original(iterator)
+    except StopIteration:
+        source.is_exhausted = True
+        raise
+    source.took_batch()
+    return batch
 
 
 def original_sampler(loader: DataLoader[Any]) -> Any:
     """The sampler from which the loader would draw its batches without Atoll."""
     sampler = getattr(loader, INDEX_SAMPLER)
     return sampler.original if isinstance(sampler, WatchedSampler) else sampler
-
-
-def samplers_read(since_s: float = 0.0) -> list[WatchedSampler]:
-    """The samplers that have yielded a training batch since `since_s`, oldest first."""
-    read = (watched for watched in _live_samplers if watched.last_read_at_s > since_s)
-    return sorted(read, key=lambda watched: watched.last_read_at_s)
-
-
-def num_prefetched(loader: DataLoader[Any]) -> int:
-    """How many batches a loader's workers draw ahead of the loop."""
-    return loader.num_workers * (loader.prefetch_factor or 0)
-
-
-def is_stream(loader: object) -> bool:
-    """Whether a loader's dataset is an `IterableDataset`, which can only be read in order."""
-    return isinstance(getattr(loader, "dataset", None), IterableDataset)

@@ -19,12 +19,16 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from atoll.core.job import Assignment, Job
 from atoll.learner.dataloader.loaders import inner_loader
-from atoll.learner.dataloader.sampler_hook import num_prefetched
+from atoll.learner.dataloader.sources import num_prefetched
 from atoll.learner.dataloader.streams import StreamSeat
 from atoll.learner.runtime import LearnerRuntime
 
 MOST_SKIPPED = 10**6
 """Skipping more samples than this would take minutes or hours."""
+FEWEST_SHARDS = 64
+"""A stream is reshuffled by changing the order of its shards. With fewer, it would often begin
+again with its first samples, and with one shard always.
+"""
 RESHUFFLED = (
     "the run has read %d samples of the stream, and skipping them would take long. This site "
     "reshuffles the stream instead, so it may repeat its share of those samples"
@@ -143,8 +147,9 @@ class SeatOrderedStream(IterableDataset[Any]):
 def divide_stream(loader: DataLoader[Any], seat: StreamSeat, incarnation: int) -> None:
     """Make a loader read its stream in this site's order.
 
-    If skipping to the seat's position would take too long, the stream is reshuffled instead, by
-    giving it unused epoch numbers. `incarnation` selects them: it rises with each start of a site.
+    If skipping to the seat's position would take too long, a stream of many shards is reshuffled
+    instead, by giving it unused epoch numbers. `incarnation` selects them: it rises with each start
+    of a site.
     """
     # Find the object whose `dataset` attribute is the stream.
     owner = inner_loader(loader)
@@ -153,7 +158,10 @@ def divide_stream(loader: DataLoader[Any], seat: StreamSeat, incarnation: int) -
     stream, first_epoch = owner.dataset, 0
     if isinstance(stream, SeatOrderedStream):  # from an earlier training
         stream = vars(stream)["_stream"]
-    if seat.skip > MOST_SKIPPED and hasattr(stream, "set_epoch"):
+    can_reshuffle = (
+        hasattr(stream, "set_epoch") and getattr(stream, "num_shards", 0) >= FEWEST_SHARDS
+    )
+    if seat.skip > MOST_SKIPPED and can_reshuffle:
         log.warning(RESHUFFLED, seat.skip)
         seat.cancel_skip()
         first_epoch = EPOCHS_PER_START * incarnation

@@ -20,7 +20,6 @@ from itertools import chain
 from pathlib import Path
 
 import msgspec
-from rich.filesize import decimal
 
 from atoll.common.machine import free_disk_bytes, free_memory_bytes
 from atoll.learner.channel import Channel
@@ -158,7 +157,11 @@ def _why_no_room(folder: Path, own: Needs, processes: list[Needs]) -> str:
     if needed_bytes <= DISK_SHARE * free_bytes:
         return ""
     return (
-        f"it takes {decimal(needed_bytes)}, and {decimal(free_bytes)} are free in {folder.parent} "
+        f"it takes {_size(needed_bytes)}, and {_size(free_bytes)} are free in {folder.parent} "
         f"on {socket.gethostname()}. To leave room for the trainer's own files, it needs "
-        f"{decimal(round(needed_bytes / DISK_SHARE))}"
+        f"{_size(round(needed_bytes / DISK_SHARE))}"
     )
+
+
+def _size(num_bytes: int) -> str:
+    return f"{num_bytes / 1e9:,.1f} GB" if num_bytes >= 10**9 else f"{num_bytes / 1e6:,.1f} MB"

@@ -6,21 +6,23 @@ joins through a `Site`, as an adapter for a trainer would.
 
 A loop may have several optimizers, as in a GAN. New weights can only be installed safely after the
 last of them has stepped, so Atoll waits until each has stepped once to learn their order. These
-first updates are skipped, so that the model joins with its initial weights.
+first updates are undone, so that the model joins with its initial weights, and a late site doesn't
+apply the gradients of those to the run's model. The script's gradients are left alone.
 """
 
 from __future__ import annotations
 
 import atexit
+import inspect
 import logging
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from traceback import walk_stack
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
 
 from atoll.common.protocol import site as site_process
 from atoll.core.scaling import LEARNING_RATE_METRIC
@@ -28,15 +30,18 @@ from atoll.core.workload.changes import TURN_OFF
 from atoll.learner.adapter import own_files
 from atoll.learner.adapter.forwards import after_each_step
 from atoll.learner.adapter.site import Site
+from atoll.learner.dataloader.sources import Source
 from atoll.learner.errors import JoinError, LearnerOverError
 from atoll.learner.join import terms_of
 from atoll.learner.learning_rate import current_learner
 from atoll.learner.optimizer_facts import rate_of
+from atoll.learner.optimizers import parameters_of
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
-from atoll.learner.unedited.guess.loop import guess_loop
+from atoll.learner.unedited.guess.loop import GuessedLoop, guess_loop
 from atoll.learner.unedited.guess.model import live_instances, models_of, trained_by
 from atoll.learner.unedited.last_lines import LastLines
+from atoll.tensors.shards import local_shard
 
 MAX_SKIPPED_STEPS = 20
 """How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
@@ -54,16 +59,17 @@ log = logging.getLogger("atoll.learner")
 
 
 class _GuessedSite(Site):
-    """A `Site` whose job is guessed. `guesses` describes the guesses for the user.
+    """A `Site` whose job is guessed.
 
     It uses two parts of its base class. `_dealer` gives this site its share of the data, which may
     be a *slice* of every batch. `_inputs` takes checksums of the model's inputs, with which the
     syncer detects sites that train on identical batches.
     """
 
-    def __init__(self, guesses: str) -> None:
+    def __init__(self, guessed: GuessedLoop) -> None:
         super().__init__()
-        self._guesses = guesses
+        self._guesses = guessed.as_settings
+        self._share_advice = guessed.script.share_advice if guessed.script else ""
         self._is_unedited_loop = True
 
     @property
@@ -71,13 +77,13 @@ class _GuessedSite(Site):
         """The internals of the joined learner."""
         return self._runtime
 
-    def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
-        """Observe the models' inputs, and give this site its share of a loader that the loop is
+    def follow(self, models: Sequence[nn.Module], sources: Sequence[Source]) -> None:
+        """Observe the models' inputs, and give this site its share of the loaders that the loop is
         already reading. An adapter would call `watch` and `share` before its loop begins.
         """
         for model in models:
             self.watch(model)
-        self._dealer.follow(models, loader)
+        self._dealer.follow(models, sources)
         # These steps' batches were drawn before joining, so they are the same at every site.
         self._inputs.prefetched_steps = 1 + self._dealer.num_drawn_early
         atexit.register(self._warn_if_crashed)
@@ -88,12 +94,6 @@ class _GuessedSite(Site):
         is_script_error = isinstance(error, Exception) and not isinstance(error, LearnerOverError)
         if self._dealer.slicer.has_sliced and is_script_error:
             log.warning(CRASHED_ON_SLICES)
-
-    def _take_token_count(self) -> int:
-        """At least 1. If a loop only calls submodules, no tokens are seen, and all steps count
-        equally.
-        """
-        return super()._take_token_count() or 1
 
 
 class AnyLoop:
@@ -108,7 +108,9 @@ class AnyLoop:
         """The ids of each optimizer's trained parameters, in the order of the optimizers' first
         steps."""
         self._num_skipped = 0
-        """How many optimizer steps were turned into no-ops. Reset by the first reported step."""
+        """How many optimizer steps were undone. Reset by the first reported step."""
+        self._saved: list[tuple[Tensor, Tensor]] = []
+        """During a step that will be undone: each parameter, and a copy of it in host memory."""
 
     @property
     def is_responsible(self) -> bool:
@@ -125,16 +127,17 @@ class AnyLoop:
         parameter_ids = trained_by(optimizer)
         if not parameter_ids:
             return  # it optimizes something else, such as an adversarial input
+        if _is_for_checkpoint():
+            return
         if self._learner is not None:
             site_process.refuse(
                 f"the command began to train with a second {type(optimizer).__name__}, which "
                 f"isn't part of the run. A run trains one model once. {USE_ATTACH}"
             )
+        if optimizer not in self._parameter_ids:  # this hook comes before those of the learner
+            optimizer.register_step_post_hook(self._undo_step)
         self._parameter_ids[optimizer] = parameter_ids
         self._num_skipped += 1
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                parameter.grad = None  # so that this step changes nothing
         # Is there another optimizer in this process that trains something, but hasn't stepped yet?
         is_waiting = any(
             other not in self._parameter_ids and trained_by(other)
@@ -142,6 +145,16 @@ class AnyLoop:
         )
         if not is_waiting or self._num_skipped >= MAX_SKIPPED_STEPS:
             self._join_or_exit(_without_wrappers(self._parameter_ids))
+        shards = (local_shard(each) for each in parameters_of(optimizer) if each.requires_grad)
+        self._saved = [(shard, shard.detach().to("cpu", copy=True)) for shard in shards]
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch.no_grad()
+    def _undo_step(self, *_: object) -> None:
+        """Restore the weights after a step that began before the site had joined."""
+        while self._saved:
+            parameter, saved = self._saved.pop()
+            parameter.copy_(saved)
 
     def before_forward(self, engine: Any) -> None:
         """Call this before a DeepSpeed engine's forward pass. With ZeRO, it joins at the first one
@@ -180,7 +193,7 @@ class AnyLoop:
             site_process.refuse(f"{error}. {USE_ATTACH}")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         own_files.check_command_line()
-        guessed_site = _GuessedSite(guessed.as_settings)
+        guessed_site = _GuessedSite(guessed)
         assignment = guessed_site.assign(guessed.job)
         run_waits_for_loop = assignment.ends_itself  # otherwise the run ends the loop
         guessed_site.join(model, optimizers)
@@ -195,11 +208,11 @@ class AnyLoop:
         run_ends_with_loops = run_waits_for_loop or site_process.is_under_up()
         is_guest = assignment.batch == "guest"  # the run doesn't trust this site
         last_lines.watch(models, may_wait=run_ends_with_loops and not is_guest)
-        guessed_site.follow(models, guessed.loader)
+        guessed_site.follow(models, guessed.sources)
 
         def report_step() -> None:
             learner.show(**{LEARNING_RATE_METRIC: max(map(rate_of, optimizers))})
-            # The first report is for the step in which we joined, whose gradients were dropped.
+            # The first report is for the step in which we joined, which was undone.
             should_continue = guessed_site.step(applied=self._num_skipped == 0)
             if not should_continue:
                 last_lines.run_has_ended()
@@ -207,6 +220,14 @@ class AnyLoop:
             last_lines.stepped()
 
         after_each_step(learner, report_step)
+
+
+def _is_for_checkpoint() -> bool:
+    """Whether torch only takes this step to create the optimizer's state, to save or load that."""
+    modules = (
+        frame.f_globals.get("__name__", "") for frame, _ in walk_stack(inspect.currentframe())
+    )
+    return any(name.startswith("torch.distributed.checkpoint") for name in modules)
 
 
 def _without_wrappers(parameter_ids: Mapping[Optimizer, set[int]]) -> list[Optimizer]:

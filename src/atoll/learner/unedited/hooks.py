@@ -6,6 +6,7 @@ can add their own functions with an entry point.
 
     join_*                            a known trainer gets Atoll's integration when it trains
     watch_optimizers, watch_engines   until then, `AnyLoop` watches for a script's own loop
+    patch_*                           a library's streams can be divided like torch's
     separate_*, watch_uploads         sites don't overwrite each other's files or Hub repositories
 
 A script that calls Atoll itself is left alone. `continue_curves` makes a restarted trainer's
@@ -124,6 +125,15 @@ def watch_engines(module: ModuleType) -> None:
             _get_any_loop().before_forward(engine)
 
     _call_before(module.DeepSpeedEngine, "forward", before_forward)
+
+
+def patch_streams(module: ModuleType) -> None:
+    """Let an unedited loop divide the streams of webdataset and of MosaicML's streaming."""
+    from atoll.learner.dataloader import stream_libraries
+    from atoll.learner.observing import Observing
+
+    with Observing(module.__name__):  # if it has changed, the check of the sites' orders says so
+        stream_libraries.PATCHES[module.__name__](module)
 
 
 def _get_any_loop() -> Any:

@@ -43,6 +43,7 @@ from atoll.learner.adapter.final_model import await_end, install_final_model
 from atoll.learner.adapter.written_files import warn_if_shared
 from atoll.learner.errors import TrainingOver
 from atoll.learner.local_model import LocalModel
+from atoll.learner.observing import module_hook
 from atoll.learner.patching import not_copied, wrap
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
@@ -108,7 +109,7 @@ class LastLines:
         """
         for model in models:
             # The learner removes this hook when it closes. It would break `torch.jit.script`.
-            handle = not_copied(model.register_forward_pre_hook(self._before_forward))
+            handle = not_copied(model.register_forward_pre_hook(module_hook(self._before_forward)))
             self._learner.hooks.append(handle)
             # These two hooks stay, because the learner may close while torch iterates over them.
             # Loading counts as a use: a script that goes back to its best checkpoint must end up
@@ -141,8 +142,6 @@ class LastLines:
             warn_if_shared(file)
         original(*args, **options)
 
-    # Otherwise a compiled model would compile Atoll too.
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, *_: object) -> None:
         """Treat a forward pass without gradients, or in `eval()` mode, as an evaluation."""
         is_training = torch.is_grad_enabled() and self._model.training

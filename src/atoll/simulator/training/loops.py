@@ -149,8 +149,9 @@ class SlicedScript(Script):
             batch_samples=self.task.batch_size,
             start=0,
         )
-        self._slicers[name] = Slicer(self.plan(name, site).job, run_progress)
-        self._slices[name] = self._slicers[name].epoch(loader, num_drawn=0)
+        plan = self.plan(name, site)
+        self._slicers[name] = Slicer(plan.job, plan.assignment, run_progress)
+        self._slices[name] = self._slicers[name].epoch(loader, epoch=0, first_batch=0, num_drawn=0)
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
         samples = torch.tensor(next(self._slices[name]))

@@ -1,10 +1,10 @@
 """Installs Atoll's import hooks. Python imports this at the start of every process under
 `atoll run`, which puts this folder on `PYTHONPATH`.
 
-It gives Python, NumPy and torch the same seed at all sites. After a training library has been
-imported, it calls the matching function of `../hooks.py`, and any function that another package has
-registered as an entry point. Finally, it runs the environment's own `sitecustomize`, which this
-file shadows.
+It gives Python, NumPy and torch the same seed at all sites, except in the script's helper
+processes. After a training library has been imported, it calls the matching function of
+`../hooks.py`, and any function that another package has registered as an entry point. Finally, it
+runs the environment's own `sitecustomize`, which this file shadows.
 
 The command may use another Python, which may be older or lack Atoll. So this file may only use the
 standard library of Python 3.8.
@@ -38,6 +38,9 @@ HOOKS = {
     "pytorch_lightning.trainer.trainer": "join_lightning",
     "deepspeed.runtime.engine": "watch_engines",
     "torchtitan.trainer": "join_torchtitan",
+    "webdataset.filters": "patch_streams",
+    "webdataset.shardlists": "patch_streams",
+    "streaming.base.dataset": "patch_streams",
 }
 """For each module, the function of `../hooks.py` to call after that module is imported."""
 SEEDED = {"numpy.random": "seed", "torch": "manual_seed"}
@@ -76,6 +79,20 @@ def _after_import(name: str, module: Any) -> None:
         _hook(name, module)
     for entry_point in _adapters.get(name, ()):
         entry_point.load()(module)
+
+
+def _seed_unless_helper() -> None:
+    """Only the training processes get the common seed. Otherwise the workers of a pool, for
+    example, would all draw the same numbers.
+
+    A launcher such as torchrun passes its last argument on to them. A helper doesn't get it.
+    """
+    arguments = getattr(sys, "orig_argv", sys.argv)  # Python 3.9 only has the second
+    if os.environ.get("ATOLL_LAST_ARGUMENT", arguments[-1]) not in arguments:
+        os.environ.pop("ATOLL_SEED", None)
+    if "ATOLL_SEED" in os.environ:
+        os.environ["ATOLL_LAST_ARGUMENT"] = arguments[-1]
+        random.seed(int(os.environ["ATOLL_SEED"]))
 
 
 def _find_adapters() -> None:
@@ -122,8 +139,7 @@ def _run_shadowed_sitecustomize() -> None:
 if __name__ == "sitecustomize":
     _tell("python", sys.executable)
     _find_adapters()
-    if "ATOLL_SEED" in os.environ:
-        random.seed(int(os.environ["ATOLL_SEED"]))
+    _seed_unless_helper()
     _imported = [name for name in {**HOOKS, **SEEDED, **_adapters} if name in sys.modules]
     sys.meta_path.insert(0, AfterImport())
     for _name in _imported:  # imported before this file, for example by a .pth file

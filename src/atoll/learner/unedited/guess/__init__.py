@@ -6,6 +6,7 @@
                   its length, from `script_loop.py`            [job] steps
     training.py   whether it is reinforcement learning         [job] training
     command.py    whether two commands name different data     [run] data
+    share_line.py where it could call `atoll.share`
 
 Only `atoll run` and `atoll up` use these guesses. Adapters may call `atoll.guess_training`.
 """

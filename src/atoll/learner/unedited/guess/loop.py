@@ -4,7 +4,7 @@
 override the guesses:
 
     guess                    taken from                                    setting
-    the dataset              the loader that the loop has just read        rows (its size)
+    the dataset              the loaders that the loop has just read       rows (its size)
     gradient accumulation    accelerate, or else 1                         accumulation
     optimizer steps          the loops in the script's source              steps
     the smallest slice       whether the model has BatchNorm               least_rows
@@ -17,17 +17,18 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.utils.data import DataLoader
 
 from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job
 from atoll.core.job_settings import JobSettings
+from atoll.core.placeholder_advice import counts_steps
 from atoll.core.settings import LARGEST_BUDGET
+from atoll.learner.adapter.command_advice import command_words
 from atoll.learner.dataloader.loaders import data_of, length_of, require_loader_internals
-from atoll.learner.dataloader.sampler_hook import WatchedSampler, is_stream, samplers_read
+from atoll.learner.dataloader.sketching import sketch_of_stream
+from atoll.learner.dataloader.sources import Source, sources_read
 from atoll.learner.unedited.guess.script_loop import ScriptLoop, read_loop
 from atoll.learner.unedited.guess.training import guess_training
 
@@ -40,11 +41,11 @@ LONGEST_NAME = 100
 
 @dataclass(frozen=True, slots=True)
 class GuessedLoop:
-    """A loop's guessed job, with the loader and the source code that the guesses are based on."""
+    """A loop's guessed job, with the loaders and the source code that the guesses are based on."""
 
     job: Job
-    loader: DataLoader[Any] | None
-    """None if the loop reads no DataLoader, or several at once."""
+    sources: list[Source]
+    """The iterators from which the loop has taken its first batch."""
     script: ScriptLoop | None
     """None if no loop was found in the script's source."""
     as_settings: str
@@ -57,8 +58,8 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
     """
     require_loader_internals()
     script = read_loop()
-    watched = training_sampler(corrections.rows)
-    data = _guess_data(watched)
+    sources = training_sources(corrections.rows)
+    data = _guess_data(sources)
     accumulation = corrections.accumulation or _accumulation()
     job = Job(
         data=data,
@@ -66,6 +67,7 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
         steps=corrections.steps or _guess_steps(script, accumulation),
         training=guess_training(),
         ends_itself=True,  # Atoll can't make this loop shorter or longer
+        counts_steps=counts_steps(command_words()) or not (script and script.may_end_with_data),
         least_rows=max(MIN_SLICE_SAMPLES, corrections.least_rows or _min_slice_for(models)),
     )
     name = " and ".join(type(model).__name__ for model in models)[:LONGEST_NAME]
@@ -73,17 +75,27 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
         f'model = "{name}", rows = {data.num_rows}, accumulation = {accumulation}, '
         f"steps = {job.steps}, least_rows = {job.least_rows}"
     )
-    return GuessedLoop(job, None if watched is None else watched.loader, script, as_settings)
+    return GuessedLoop(job, sources, script, as_settings)
 
 
-def _guess_data(watched: WatchedSampler | None) -> Data:
-    """Describe the data of the training loader, whose sampler is `watched`."""
-    if watched is None:
+def _guess_data(sources: Sequence[Source]) -> Data:
+    """Describe the data that the loop reads from these sources."""
+    if not sources:
         return Data()  # nothing is known
-    if is_stream(watched.loader):
-        # The loop is already reading this IterableDataset, so it is too late to divide it.
-        return Data(order="begun_stream")
-    return replace(data_of(watched.loader), batch_size=watched.batch_size)
+    # The smallest batch limits the slices of all. A stream of finished batches has a size of 0.
+    smallest = min(sources, key=lambda source: source.batch_size)
+    streams = [source for source in sources if source.is_stream]
+    if not streams:
+        assert smallest.loader is not None
+        data = data_of(smallest.loader)
+    else:
+        is_shared = any(stream.loader is None for stream in streams)
+        data = Data(
+            num_batches=length_of(smallest.loader),
+            order="shared" if is_shared else "begun_stream",
+            sketch=sketch_of_stream([streams[0].first_table]),
+        )
+    return replace(data, batch_size=smallest.batch_size, num_loaders=len(sources))
 
 
 def _guess_steps(script: ScriptLoop | None, accumulation: int) -> int:
@@ -94,26 +106,22 @@ def _guess_steps(script: ScriptLoop | None, accumulation: int) -> int:
     return num_batches // accumulation
 
 
-def training_sampler(num_samples: int = 0) -> WatchedSampler | None:
-    """The sampler of the loop's training loader; None if the loop reads no loader, or several at
-    once.
+def training_sources(num_samples: int = 0) -> list[Source]:
+    """The iterators that the loop is reading, in the order in which it has read them last.
 
     Unless `num_samples` is 0, choose the loader whose dataset has that size, or raise LookupError.
     """
-    used = samplers_read()  # the most recently read is last
+    used = sources_read()
     if num_samples:
-        sizes = {length_of(watched.loader.dataset): watched for watched in used}
+        sizes = {length_of(source.data): source for source in used if source.loader is not None}
         if num_samples not in sizes:
             found = " and ".join(map(str, sizes)) or "no"
             raise LookupError(
                 f"[job] rows is {num_samples}, but the loop's loaders have {found} samples"
             )
-        return sizes[num_samples]
-    if not used:
-        return None
+        return [sizes[num_samples]]
     # A loader that was read to its end, such as to compute statistics, is no longer in use.
-    *earlier, latest = used
-    return latest if all(watched.is_exhausted for watched in earlier) else None
+    return [source for source in used if not source.is_exhausted] or used[-1:]
 
 
 def _accumulation() -> int:

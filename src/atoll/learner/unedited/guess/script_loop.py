@@ -33,6 +33,7 @@ from atoll.learner.unedited.guess.expressions import (
     collection_of,
     value_of,
 )
+from atoll.learner.unedited.guess.share_line import where_to_share
 
 LOOPS = (
     ast.For,
@@ -71,6 +72,10 @@ class ScriptLoop:
     """How often the innermost loop's body runs in total; None if that is unknown."""
     lines: Mapping[CodeType, int]
     """The line that each function on the stack was executing at the step."""
+    may_end_with_data: bool
+    """Whether one of the loops is a `for` over something of unknown length, such as a stream."""
+    share_advice: str
+    """Where the script could call `atoll.share`; empty if its source doesn't show that."""
 
     @property
     def has_ended(self) -> bool:
@@ -115,18 +120,34 @@ def read_loop() -> ScriptLoop | None:
     locations = _in_script(walk_stack(inspect.currentframe()))
     loops: list[ast.AST] = []
     collections: list[object] = []
+    share_advice = ""
+    training_functions = frozenset(["step", *(frame.f_code.co_name for frame, _ in locations)])
     for frame, line_number in reversed(locations):
         context = _context_at(frame.f_code, line_number)
         if context is None:
             return None
         loops += context.loops
         collections += [collection_of(loop, frame) for loop in context.loops]
+        for loop in context.loops:  # the innermost that trains, and doesn't only step optimizers
+            called = {called_name(node) for node in ast.walk(loop) if isinstance(node, ast.Call)}
+            if called & (training_functions - {"step"} | {"backward"}):
+                share_advice = where_to_share(loop, frame)
     if not loops:
         return None
-    training_functions = frozenset(["step", *(frame.f_code.co_name for frame, _ in locations)])
     num_iterations = math.prod(map(length_of, collections))  # 0 if any length is unknown
     lines = {frame.f_code: line_number for frame, line_number in locations}
-    return ScriptLoop(frozenset(loops), training_functions, num_iterations or None, lines)
+    may_end_with_data = any(
+        isinstance(loop, ast.For) and not length_of(collection)
+        for loop, collection in zip(loops, collections, strict=True)
+    )
+    return ScriptLoop(
+        frozenset(loops),
+        training_functions,
+        num_iterations or None,
+        lines,
+        may_end_with_data,
+        share_advice,
+    )
 
 
 def _in_script(locations: Iterable[_Location]) -> list[_Location]:
