@@ -32,8 +32,6 @@ def module_hook(observe: Callable[..., None], may_break_graph: bool = True) -> C
     `observe` is never compiled. Inside a compiled function it needs a graph break, so it is left
     out if the script forbids those with `fullgraph=True`, or if not `may_break_graph`.
     """
-    from torch._dynamo.eval_frame import skip_code
-
     uncompiled = torch.compiler.disable(observe)  # type: ignore[no-untyped-call]
     forbids_breaks = torch.compiler.assume_constant_result(_forbids_graph_breaks)  # type: ignore[no-untyped-call]
 
@@ -41,7 +39,10 @@ def module_hook(observe: Callable[..., None], may_break_graph: bool = True) -> C
         if not torch.compiler.is_compiling() or (may_break_graph and not forbids_breaks()):
             uncompiled(*args)
 
-    skip_code(hook.__code__)  # `torch.compile(model)` would compile the hook on its own
+    with Observing("a compiled model"):
+        from torch._dynamo.eval_frame import skip_code
+
+        skip_code(hook.__code__)  # `torch.compile(model)` would compile the hook on its own
     return hook
 
 

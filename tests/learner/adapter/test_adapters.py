@@ -82,7 +82,7 @@ def test_sites_divide_torchtitans_job() -> None:
     make_inputs()
     player = Player(row, installed(row, is_newest=False), None)
     (alone,) = player.alone(row.rate).received.processes
-    together = player.together(2)
+    together = player.together(2, late_site=0)
     assert together.trouble is None
     steps = []
     for process in together.received.processes:  # the probe doesn't say which step had which rows

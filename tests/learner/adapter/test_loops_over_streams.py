@@ -66,7 +66,7 @@ def test_trainers_process_only_imports_few_packages_and_their_oldest_versions_wo
     """torch stays as it is. This needs a package index."""
     few = [line for line in REQUIREMENTS if line.partition(">=")[0] in {*IN_TRAINER} - {"torch"}]
     oldest = [line.replace(">=", "==") for line in few]
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", tmp_path / "oldest"]
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", f"--target={tmp_path}/oldest"]
     subprocess.run([*pip, *oldest], check=True)
     with sites_in(tmp_path / "work") as sites:
         cold = warm.cold({"PYTHONPATH": str(tmp_path / "oldest")})  # nothing is imported yet

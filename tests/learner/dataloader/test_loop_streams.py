@@ -91,7 +91,7 @@ def train(script: Script, run: RunProgress, rules: RunRules = RunRules(2)) -> Tr
 def sliced(seat: int, **more: Any) -> RunProgress:
     """The slices change in the first epoch."""
     stretches = Stretch(0, BATCH, HALVES[seat]), Stretch(25 * BATCH, BATCH, UNEVEN[seat])
-    return RunProgress(**{"seat": seat, "stretches": stretches, "shares_data": True} | more)
+    return RunProgress(seat=seat, stretches=stretches, shares_data=True)._replace(**more)
 
 
 def samples_in(*epochs: list[Any]) -> Counter[int]:

@@ -29,7 +29,7 @@ elif __name__ == "__main__":
 
 def test_only_the_training_process_draws_the_same_at_two_sites(tmp_path: Path) -> None:
     (script := tmp_path / "script.py").write_text(SCRIPT)
-    command = [sys.executable, script, "launch", script, "train"]
+    command = [sys.executable, str(script), "launch", str(script), "train"]
     env = warm.cold(os.environ | {"ATOLL_SEED": "7", "PYTHONPATH": str(Path(boot.__file__).parent)})
     ours, theirs = (subprocess.check_output(command, env=env).split() for _ in range(2))
     assert ours[0] == theirs[0] and len({*ours, *theirs}) == 5

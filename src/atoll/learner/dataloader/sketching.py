@@ -100,6 +100,8 @@ def _fields_of(sample: Any) -> Iterator[Any]:
         yield sample
     elif isinstance(sample, PurePath | date | timedelta | Decimal):
         yield str(sample)
+    elif hasattr(sample, "tobytes"):
+        yield sample.tobytes()
 
 
 def _are_numbers(items: list[Any]) -> bool:

@@ -206,8 +206,8 @@ def share(batches: Iterable[T]) -> Iterator[T]:
     """Divide batches that don't come from a `DataLoader` among the sites of a run.
 
     With M sites, each gets every M-th item, and a restarted site continues where it was. Every site
-    has to produce the same items in the same order. Without `atoll up` or `atoll run`, or if each
-    site has its own data, this yields all items.
+    has to produce the same items in the same order. Outside a run, or if each site has its own
+    data, this yields all items.
 
         for inputs, targets in atoll.share(make_batches()):
             ...

@@ -174,6 +174,7 @@ def join_transformers(module: ModuleType) -> None:
     def add_callback(trainer: Any) -> None:
         from atoll.integrations.transformers import AtollCallback, continue_curves
 
+        own_files.separate_arguments(trainer.args)  # again, because SetFit sets the folder later
         continue_curves(trainer, os.environ[site.CURVE])
         own_files.remark_if_moved(str(trainer.args.output_dir))
         _note_trainer()
