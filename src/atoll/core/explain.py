@@ -77,7 +77,7 @@ def explain(problem: problems.Problem, to: Audience) -> str:
             return (
                 "Atoll divides each epoch of this stream among the sites, so {length:N} on its "
                 "epochs or samples would make the run too short. Write the command without "
-                "placeholders"
+                "placeholders. If the loop counts its samples, give the run a length with --steps"
             )
         case problems.SavesNoTime(because, suggestion):
             start = "In the command, write"

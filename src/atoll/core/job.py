@@ -94,7 +94,7 @@ class Data:
     """Describes the samples of `digest` without their rounding errors. For an unedited loop's
     stream, it describes the first batch."""
     num_loaders: int = 1
-    """How many loaders a step reads. The other fields describe the one with the smallest batch."""
+    """How many loaders a step reads. `batch_size` is then the smallest of theirs."""
 
     @property
     def is_loop_stream(self) -> bool:
@@ -141,8 +141,10 @@ class Job:
     estimate. Unless the user has given the run a length, the run waits for the loop's own end, and
     the site trains on a slice of every batch if it can."""
     counts_steps: bool = False
-    """For a plain loop over `shared` data: whether it takes a fixed number of steps. Otherwise it
+    """For an unedited loop over a stream: whether it takes a fixed number of steps. Otherwise it
     ends with its data."""
+    has_checkpoint: bool = False
+    """For an unedited loop: whether it has loaded its optimizer's state."""
     least_rows: int = MIN_SLICE_SAMPLES
     """The fewest samples that such a slice may have."""
     learning_rate: float = 0.0

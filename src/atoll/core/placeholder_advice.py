@@ -69,9 +69,9 @@ def _best_batch(options: Sequence[_Option], num_sites: int) -> _Option | None:
     return batches[-1] if batches and division_of(batches[-1].number, num_sites) > 1 else None
 
 
-def counts_steps(words: Sequence[str]) -> bool:
-    """Whether a command has an option for its number of steps."""
-    return any(STEPS.fullmatch(option.name) for option in _options_in(words))
+def step_counts(words: Sequence[str]) -> list[int]:
+    """The values of a command's options for its number of steps."""
+    return [option.number for option in _options_in(words) if STEPS.fullmatch(option.name)]
 
 
 def for_loop(words: Sequence[str], num_sites: int) -> str:

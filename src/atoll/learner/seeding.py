@@ -54,7 +54,8 @@ def seeds_of_script() -> tuple[str, str, str]:
     site's processes if the script's own random numbers would.
     """
     if _has_forgotten or _has_common_seed():
-        seed = f"{os.environ[site.SEED]}/{os.environ.get('RANK', '0')}"
+        has_ranks = torch.distributed.is_available() and torch.distributed.is_initialized()
+        seed = f"{os.environ[site.SEED]}/{torch.distributed.get_rank() if has_ranks else 0}"
         return seed, seed, seed
     numpy = sys.modules["numpy"].random.get_state()
     # Only a site that trains on CPUs draws from torch's generator for dropout, so take its seed.

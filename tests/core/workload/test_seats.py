@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
 from atoll.core import events as ev
 from atoll.core.job import Data, Job
 from atoll.core.received import Received
@@ -32,3 +36,23 @@ def test_added_site_with_its_own_stream_begins_at_its_first_row() -> None:
     report(run, "a", received=Received(stream_position=16))
     added = run.join("c", STREAM).run
     assert (added.stream_position, added.added_at) == (0, ())
+
+
+@pytest.mark.parametrize(
+    ("first_batch", "facts", "has_resumed"),
+    [
+        (1.0, {}, False),
+        (2.0, {}, True),
+        (1.0, {"has_checkpoint": True}, True),  # at the start of a later epoch
+        (1.0, {"has_checkpoint": True, "counts_steps": True}, False),  # only its weights
+    ],
+)
+def test_restarted_loop_only_skips_if_it_has_not_resumed_its_stream(
+    first_batch: float, facts: dict[str, Any], has_resumed: bool
+) -> None:
+    def loop(first_batch: float, **facts: Any) -> Job:
+        return Job(Data(8, order="begun_stream", sketch=(first_batch,)), ends_itself=True, **facts)
+
+    run = joined("ab", loop(1.0))
+    run.core.state.workload.seats.taken[0].merged_work = 80
+    assert run.join("a", loop(first_batch, **facts)).run.has_resumed == has_resumed

@@ -92,6 +92,16 @@ def test_same_masks_labels_or_noise_are_not_the_same_samples(name: str) -> None:
     assert not received_of({name: same} for same in TOKENS).checksum
 
 
+def test_generated_samples_do_not_mask_the_same_real_ones() -> None:
+    sites = Inputs("key", replicas=1), Inputs("key", replicas=1)
+    for inputs in sites:
+        for real in TOKENS[:8]:
+            inputs.see(real)
+            inputs.see(torch.rand(4, 12))
+            inputs.end_step()
+    assert {*sites[0].received.input_checksums} & {*sites[1].received.input_checksums}
+
+
 def test_input_that_cannot_be_read_is_unknown() -> None:
     class Lazy(dict[str, object]):
         def items(self) -> Any:

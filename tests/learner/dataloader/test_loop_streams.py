@@ -54,6 +54,10 @@ class Numbers(IterableDataset[int]):
         return iter(numbers)
 
 
+def shuffle(numbers: list[int]) -> None:
+    random.shuffle(numbers)
+
+
 def epochs_of(make: Callable[[], Iterable[Any]], num_epochs: int = 2) -> Script:
     return lambda: (make() for _ in range(num_epochs))
 
@@ -114,7 +118,7 @@ def have_one_order(*sites: Trained) -> bool:
 )
 def test_stream_keeps_its_steps_and_each_sample_is_trained_once(options: dict[str, Any]) -> None:
     def script() -> Iterable[Any]:
-        return [loader_of(Numbers(lambda numbers: random.shuffle(numbers)), **options)] * 2
+        return [loader_of(Numbers(shuffle), **options)] * 2
 
     a, b = (train(script, sliced(seat)) for seat in range(2))
     assert [len(epoch) for epoch in (*a.epochs, *b.epochs)] == [SIZE // BATCH] * 4
@@ -125,7 +129,7 @@ def test_stream_keeps_its_steps_and_each_sample_is_trained_once(options: dict[st
 
 
 def test_new_stream_for_each_epoch_is_divided_after_its_first_batch() -> None:
-    script = epochs_of(lambda: loader_of(Numbers(random.shuffle)))
+    script = epochs_of(lambda: loader_of(Numbers(shuffle)))
     a, b = (train(script, sliced(seat)) for seat in range(2))
     later = samples_in(a.epochs[1], b.epochs[1])
     assert (len(later), later.total()) == (SIZE, SIZE + BATCH)
@@ -258,6 +262,24 @@ def test_sites_take_turns_at_finished_batches(make: Callable[[], Any], rules: Ru
     assert a.job.data.batch_size == 0 and have_one_order(a, b)
     assert samples_in(a.epochs[1], b.epochs[1]) == Counter(range(SIZE))
     assert len(a.epochs[1]) == len(b.epochs[1])
+
+
+def test_sites_still_take_turns_after_they_have_left_an_epoch_early() -> None:
+    script = epochs_of(lambda: islice(atoll.share(Finished()), 7), 3)
+    a, b = (train(script, RunProgress(seat=n, shares_data=True)) for n in range(2))
+    assert [len(samples_in(a.epochs[n], b.epochs[n])) for n in (1, 2)] == [14 * BATCH] * 2
+
+
+def test_persistent_workers_reshuffle_own_data_and_evaluations_do_not_count() -> None:
+    def script() -> Iterator[Any]:
+        loader = loader_of(Numbers(shuffle), num_workers=1, persistent_workers=True)
+        for _ in range(3):
+            yield loader
+            with torch.no_grad():
+                list(loader)
+
+    site = train(script, RunProgress())
+    assert site.epochs[1] != site.epochs[2] and site.dealer.stream_position == 3 * SIZE // BATCH
 
 
 def test_share_changes_nothing_outside_a_run() -> None:

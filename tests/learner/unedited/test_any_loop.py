@@ -79,7 +79,8 @@ def test_step_before_joining_is_undone_but_has_its_gradients(
     model(torch.ones(4)).backward()
     AnyLoop().before_step(optimizer)
     optimizer.step()
-    assert torch.equal(model.weight, before) and model.weight.grad is not None
+    assert torch.equal(model.weight, before) and model.weight.grad.all()
+    assert not optimizer.state[model.weight]["exp_avg"].any()
     optimizer.step()
     assert not torch.equal(model.weight, before)
 

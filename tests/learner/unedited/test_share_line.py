@@ -15,6 +15,8 @@ LOOPS = {
     "for i in range(0, 1, 8):\n    data[i].backward()": "`atoll.share(range(0, 1, 8))`",
     "for i in range(1):\n    data[i].backward()": "`atoll.share(range(1))`",
     "for step in range(1):\n    data[0].backward()": "",
+    "for step in range(1):\n    data[step] = data[0].backward()": "",
+    "steps = range(9)\nfor step in steps:\n    data[step % 1].backward()": "",
 }
 
 
@@ -26,6 +28,7 @@ def test_advice(loop: str, advice: str, tmp_path: Path, monkeypatch: pytest.Monk
         def backward(self) -> None:
             found.append(script_loop.read_loop().share_advice)
 
+    monkeypatch.setenv("ATOLL_COMMAND", '["train.py", "--steps", "9"]')
     monkeypatch.setattr(script_loop, "_is_script", lambda frame: "batches" in frame.f_globals)
     (tmp_path / "train.py").write_text(loop)
     runpy.run_path(str(tmp_path / "train.py"), {"batches": iter([Loss()]), "data": [Loss()]})

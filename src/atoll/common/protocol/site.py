@@ -54,6 +54,8 @@ SEED = "ATOLL_SEED"
 """The seed for Python, NumPy and torch, so that all sites split their data in the same way. Read by
 `learner/unedited/boot/sitecustomize.py` when Python starts.
 """
+LAST_ARGUMENT = "ATOLL_LAST_ARGUMENT"
+"""Set by `sitecustomize.py` in a seeded process. Only a child with this argument is seeded too."""
 RUN_ID = "ATOLL_RUN_ID"
 """The run's ID, for the user's command. Atoll doesn't read it."""
 CURVE = "ATOLL_CURVE"

@@ -31,7 +31,6 @@ from __future__ import annotations
 from atoll.core import problems
 from atoll.core.method.interface import MemberView, Rejection
 from atoll.core.reasons import ENDED, Reason
-from atoll.core.received import WINDOW_BATCHES
 from atoll.core.settings import RunSettings
 from atoll.core.sketches import are_other_batches
 from atoll.core.states import FINISHING
@@ -42,8 +41,8 @@ from atoll.core.workload.state import WorkloadState
 MOST_CHECKSUMS = 64
 """How many checksums are kept for a site. The gaps between windows double, so no run has more."""
 MAY_COUNT_SAMPLES = (
-    "Atoll couldn't count the loop's steps. If it counts samples or tokens, each site has trained "
-    "its whole length, and no time was saved: then write the length as {length:N}"
+    "Atoll couldn't foresee the loop's length. If it counts samples or tokens, each site has "
+    "trained its whole length, and no time was saved: then write the length as {length:N}"
 )
 
 
@@ -63,7 +62,8 @@ def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejecti
     first, second = sorted([member.name, other.name])
     if out_of_order:
         reason = Reason.of("other_order", problems.OtherOrder(first, second))
-        is_early = state.is_in_first_half and member.report.received.window <= WINDOW_BATCHES
+        is_first_window = not any(each.window for each in member.report.received.stream_windows)
+        is_early = is_first_window and state.is_in_first_half and not _has_any_restarted(state)
     else:
         plan = state.plan_of(member)
         suggestion = plan.remarks.advice if plan.job.ends_itself else ""
@@ -143,8 +143,11 @@ def _is_first_comparison(state: WorkloadState, member: MemberView, duplicate: Me
         return True
     # A very short run may be more than half done by its first comparison.
     is_first_window = len(_checksums_of(state, member)) == len(_checksums_of(state, duplicate)) == 1
-    has_any_restarted = any(site.earlier_tokens for site in state.sites.values())
-    return is_first_window and not has_any_restarted
+    return is_first_window and not _has_any_restarted(state)
+
+
+def _has_any_restarted(state: WorkloadState) -> bool:
+    return any(site.earlier_tokens for site in state.sites.values())
 
 
 def _salt_of(checksum: str) -> str | None:

@@ -139,7 +139,8 @@ class SiteChanges:
         if assignment.ends_itself:  # a plain loop, which takes all its steps at every site
             return f"whole, so no time is saved: {why_whole}"
         # From here on, the run stops the training. The advice suggests placeholders.
-        advice = f". For a better model, {plan.remarks.advice}" if plan.remarks.advice else ""
+        is_advised = plan.remarks.advice and not job.ends_itself
+        advice = f". For a better model, {plan.remarks.advice}" if is_advised else ""
         if assignment.division == 1:
             return f"as in the config: {why_whole}{advice}" if why_whole else ""
         # A division beyond the job's accumulation includes a placeholder's.

@@ -20,6 +20,7 @@ from dataclasses import replace
 from itertools import count
 
 from atoll.core.batch_slices import BatchSlice
+from atoll.core.job import Job
 from atoll.core.method.interface import Fields, MemberView
 from atoll.core.plans import NO_PLAN, Plan
 from atoll.core.sketches import are_other_batches
@@ -48,9 +49,18 @@ def take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
     seat.site = name
     site.seat = number
     if plan.job.data.is_loop_stream:
-        first_batch = plan.job.data.sketch
-        seat.first_batch = seat.first_batch if seat.merged_work else first_batch
-        state.lives[name].has_resumed = are_other_batches(first_batch, seat.first_batch)
+        state.lives[name].has_resumed = _has_resumed(plan.job, seat)
+        if not seat.merged_work:
+            seat.first_batch = plan.job.data.sketch
+
+
+def _has_resumed(job: Job, seat: Seat) -> bool:
+    """Whether a restarted loop has moved its stream by itself. A loop that resumes at the start of
+    an epoch may well begin with the same batch as before.
+    """
+    resumes_by_epoch = job.has_checkpoint and not job.counts_steps
+    begins_elsewhere = are_other_batches(job.data.sketch, seat.first_batch)
+    return bool(seat.merged_work) and (resumes_by_epoch or begins_elsewhere)
 
 
 def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:

@@ -177,6 +177,13 @@ class Slicer:
         num_seats = self._num_sites + bisect_right(run.added_at, self._next_number)
         return self._next_number % num_seats == run.seat % num_seats
 
+    def align_turns(self, first_batch: int) -> None:
+        """Let a stream's new epoch begin with the first seat's turn. Sites that have left the last
+        epoch with a `break` have each stopped at a different batch of it.
+        """
+        if self.takes_turns and self._run_progress().shares_data:
+            self.num_skipped += -(first_batch + self.num_skipped) % self._num_sites
+
     def _take_seat(self, run: RunProgress) -> None:
         """If the run has given this site another seat, continue from where that had stopped."""
         begins_with_run = self._seat is None and not run.position

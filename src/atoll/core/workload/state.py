@@ -90,7 +90,7 @@ class Life:
     stream_windows: list[StreamWindow] = field(default_factory=list)
     """Sketches of its streams, which have to agree with the other sites' (`batch_check.py`)."""
     has_resumed: bool = False
-    """Whether its loop's stream began elsewhere than the first one in its seat."""
+    """Whether its restarted loop has restored its stream's position by itself."""
     stream_logged_at_step: int = 0
     """Its step when its position in a stream was last recorded, see `seats.py`."""
 

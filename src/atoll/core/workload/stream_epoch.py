@@ -27,6 +27,8 @@ class StreamEpoch:
         self._first_picked = first_batch + num_whole
         self._num_skipped = slicer.num_skipped
         """Including earlier epochs. Streams that begin together start from the same count."""
+        self.has_ended = False
+        """Whether the stream was read to its end. The reader sets this."""
 
     @property
     def next_number(self) -> int:

@@ -102,9 +102,12 @@ def _refuse_to_replace(requirements: list[str]) -> None:
     conflicts = [each for each in requirements if _version_of(_name_in(each))]
     if conflicts:
         found = ", ".join(f"{name} {_version_of(name)}" for name in map(_name_in, conflicts))
+        install = f"{sys.executable} -m pip install"
+        if not util.find_spec("pip"):
+            install = f"uv pip install --python {sys.executable}"
         _refuse(
-            f"{sys.executable} has {found}, which Atoll can't use, and won't replace behind your "
-            f"trainer's back. Upgrade that there: {sys.executable} -m pip install "
+            f"{sys.executable} has {found}, which is too old for Atoll. Your trainer may rely on "
+            f"it, so Atoll doesn't replace it. Upgrade it there: {install} "
             + " ".join(map(shlex.quote, conflicts))
         )
 

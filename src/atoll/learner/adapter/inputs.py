@@ -40,6 +40,8 @@ from atoll.tensors.shards import is_sharded
 MOST_VALUES = 2**16
 """A checksum covers only about this many evenly spaced values of a larger tensor."""
 HASH_MULTIPLIER = 0x2545F4914F6CDD1D
+SEPARATE_CALLS = 4
+"""So many of the first calls in each step also get a checksum of their own."""
 NOT_SAMPLES = re.compile(
     r"mask|position|pos_ids|label|target|type_ids|seq_?len|lengths|noise(?!d)|timestep|sigma"
     r"|(^|/)(y|z|t|pos|eps|latent|h|hx|hidden|state)(/|$)"
@@ -53,6 +55,8 @@ class _Batch(NamedTuple):
     number: int
     model: int
     """Which of the site's models was called."""
+    call: int
+    """How many calls there were before it in its step."""
     checksums: dict[str, Tensor]
     """By the names of its tensors, with the likeliest main input first."""
 
@@ -104,7 +108,7 @@ class Inputs:
             if self._key and first_batch is not None:
                 checksums = {name: _checksum(tensors[name]) for name in [*tensors][:MOST_TENSORS]}
                 self._open_windows.setdefault(first_batch, []).append(
-                    _Batch(number, model, checksums)
+                    _Batch(number, model, len(self._step_shapes) - 1, checksums)
                 )
 
     def end_step(self, salt: str = "") -> list[torch.Size]:
@@ -159,6 +163,13 @@ class Inputs:
         main_values = [(model, value) for model, key in main.items() for value in varying[key]]
         if not is_worth_comparing(main_values):
             return
+        # A discriminator gets real and generated samples in turn, and only the real may be alike.
+        by_call: dict[tuple[int, int], list[float]] = {}
+        for batch in window.batches:
+            if batch.call < SEPARATE_CALLS and batch.model in main:
+                value = checksums.get(f"{batch.number}/{main[batch.model][1]}", 0)
+                by_call.setdefault((batch.model, batch.call), []).append(value)
+        inputs = [each for each in (*by_call.items(), *varying.items()) if len(set(each[1])) > 1]
 
         def keyed(values: object) -> str:
             return hmac.new(self._key, repr((window.salt, values)).encode(), "sha256").hexdigest()
@@ -166,7 +177,9 @@ class Inputs:
         self.received = self.received._replace(
             window=window.first_batch,
             checksum=f"{window.salt}-{keyed(main_values)[:16]}",
-            input_checksums=tuple(keyed(each)[:12] for each in varying.items())[:MOST_TENSORS],
+            input_checksums=tuple(keyed(each)[:12] for each in inputs)[
+                : SEPARATE_CALLS + MOST_TENSORS
+            ],
         )
 
 

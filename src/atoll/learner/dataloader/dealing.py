@@ -73,7 +73,11 @@ class Feed:
     loader: DataLoader[Any] | None = None
     state: LoaderState | None = None
     """What has been drawn from `loader`; None for a stream."""
+    stream_epoch: StreamEpoch | None = None
+    """For a stream: its current iterator's."""
     windows: WindowSketches = field(default_factory=WindowSketches)
+    is_verified: bool = True
+    """False once the loop has left an epoch early. Sites then number their batches differently."""
     epochs: Iterator[int] = field(default_factory=count)
     began_at_s: float = 0.0
     """When its current iterator began."""
@@ -269,11 +273,20 @@ class Dealer:
             self._iterations[source] = _Iteration(feed, source.num_begun, first_batch, num_undealt)
             feed.began_at_s = time.monotonic()
             if source.is_stream:
-                feed.data, feed.loader, feed.state = source.data, source.loader, None
-                source.windows = feed.windows
-                source.epoch = StreamEpoch(self.slicer, first_batch, source.num_taken, num_undealt)
+                self._give_stream(feed, source, first_batch, num_undealt)
             elif source.loader is not None and source.loader is not feed.loader:
                 self._give_loader(feed, source.loader)
+
+    def _give_stream(self, feed: Feed, source: Source, first_batch: int, num_whole: int) -> None:
+        if feed.stream_epoch is not None:
+            feed.is_verified &= feed.stream_epoch.has_ended
+            if all(other.state is None for other in self._feeds):  # a sampler wouldn't follow
+                self.slicer.align_turns(first_batch)
+        if feed.is_verified:
+            source.windows = feed.windows
+        feed.data, feed.loader, feed.state = source.data, source.loader, None
+        feed.stream_epoch = StreamEpoch(self.slicer, first_batch, source.num_taken, num_whole)
+        source.epoch = feed.stream_epoch
 
     def _next_batch(self) -> int:
         """The loop's own number for its next batch."""
@@ -341,7 +354,8 @@ class Dealer:
 
     def delivered(self, source: Source) -> None:
         """Note that the loop has taken a batch from this source."""
-        if iteration := self._iterations.get(source):
+        iteration = self._iterations.get(source)
+        if iteration is not None and iteration.num_begun == source.num_begun:  # no evaluation
             iteration.feed.num_taken += 1
 
     # ------------------------------------------------------------ a loader with a sampler

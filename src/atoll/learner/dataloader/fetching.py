@@ -106,8 +106,8 @@ def fetch_slice(original: Callable[[Any, Any], Any], fetcher: Any, request: Any)
     if not isinstance(request, BatchRequest):
         return original(fetcher, request)
     worker = get_worker_info()
-    if worker and request.own_seed and not hasattr(fetcher, "has_own_seed"):
-        fetcher.has_own_seed = True
+    if worker and request.own_seed and not hasattr(_local, "has_own_seed"):
+        _local.has_own_seed = True  # only once, also if the worker lives for many epochs
         reseed(f"{request.own_seed}/{worker.seed}")
     fetch, collate = BatchFetch(request, fetcher.auto_collation), fetcher.collate_fn
     if fetcher.auto_collation:

@@ -12,7 +12,7 @@ import logging
 import os
 import stat
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, timedelta
 from decimal import Decimal
@@ -20,7 +20,7 @@ from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 from atoll.common.protocol import site
 from atoll.core import problems
@@ -54,6 +54,8 @@ def fingerprint_of(loader: DataLoader[Any], num_samples: int) -> DatasetFingerpr
     if not num_samples:
         return DatasetFingerprint()
     try:
+        if _only_holds_samples(loader.dataset):  # they may be on a GPU, which a worker can't use
+            return _fingerprint(lambda: _read(loader.dataset, num_samples), num_samples)
         with unwatched(), warnings.catch_warnings(action="ignore"):  # about forking with threads
             (found,) = DataLoader(
                 _OnlyFingerprint(loader.dataset, num_samples),
@@ -84,10 +86,25 @@ class _OnlyFingerprint(IterableDataset[Any]):
 
     def __iter__(self) -> Iterator[DatasetFingerprint]:
         _unshare_files()
-        first, again = (_read(self._dataset, self._num_samples) for _ in range(2))
-        digest = _digest_of(first, self._num_samples)
-        is_stable = digest == _digest_of(again, self._num_samples)
-        yield DatasetFingerprint(digest, sketch_of_dataset(first), is_stable)
+        yield _fingerprint(self._read_seeded, self._num_samples)
+
+    def _read_seeded(self) -> list[object]:
+        reseed("digest")  # samples may be augmented at random
+        return _read(self._dataset, self._num_samples)
+
+
+def _only_holds_samples(dataset: Any) -> bool:
+    """Whether reading a sample runs none of the script's code."""
+    if type(dataset) is Subset:
+        return _only_holds_samples(dataset.dataset)
+    return type(dataset) in (TensorDataset, torch.Tensor, list)
+
+
+def _fingerprint(read: Callable[[], list[object]], num_samples: int) -> DatasetFingerprint:
+    first, again = read(), read()
+    digest = _digest_of(first, num_samples)
+    is_stable = digest == _digest_of(again, num_samples)
+    return DatasetFingerprint(digest, sketch_of_dataset(first), is_stable)
 
 
 def _unshare_files() -> None:
@@ -105,7 +122,6 @@ def _unshare_files() -> None:
 
 
 def _read(dataset: Any, num_samples: int) -> list[object]:
-    reseed("digest")  # samples may be augmented at random
     indices = range(0, num_samples, max(1, num_samples // NUM_HASHED_SAMPLES))
     return [dataset[index] for index in indices]
 

@@ -99,7 +99,6 @@ class Source:
         """The size of the largest batch so far; 0 for a stream of finished batches."""
         self.last_read_at_s = 0.0
         """When the loop last took a batch with gradients enabled; 0 if it hasn't yet."""
-        self.windows = WindowSketches()
         self.num_begun = 0
         """How often `begin` was called."""
         self._random: PrivateRandom | None = None
@@ -119,6 +118,7 @@ class Source:
         """Describes a stream's first batch."""
         self.epoch: StreamEpoch | None = None
         """Decides on a stream's batches, once the dealer has taken it over."""
+        self.windows = WindowSketches()
         self._num_arrived = 0
 
     def begin(self) -> None:
@@ -131,7 +131,9 @@ class Source:
         """Give a stream random numbers that are the same at all sites, if it may be divided."""
         if state.dealer is None or state.dealer.may_train_on(self):
             state.seeds = state.seeds or Seeds(*seeds_of_script())
-            number = next(state.stream_numbers)
+            # Before joining, only some sites may read a stream to its end, as to fill a cache.
+            num_open = sum(each.is_stream and not each.is_exhausted for each in state.live)
+            number = f"first {num_open}" if state.dealer is None else next(state.stream_numbers)
             self._random = PrivateRandom(Seeds(*(f"{seed}/{number}" for seed in state.seeds)))
 
     def random_numbers(self) -> AbstractContextManager[None]:
@@ -181,6 +183,8 @@ class Source:
                     fetched = fetch()
             except StopIteration:
                 self.is_exhausted = True
+                if self.epoch is not None:
+                    self.epoch.has_ended = True
                 if self.epoch is None or skipped is None or self.num_taken:
                     raise
                 self.epoch.keep_last()  # a script may divide by the length of its epoch

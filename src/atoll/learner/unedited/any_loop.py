@@ -7,7 +7,7 @@ joins through a `Site`, as an adapter for a trainer would.
 A loop may have several optimizers, as in a GAN. New weights can only be installed safely after the
 last of them has stepped, so Atoll waits until each has stepped once to learn their order. These
 first updates are undone, so that the model joins with its initial weights, and a late site doesn't
-apply the gradients of those to the run's model. The script's gradients are left alone.
+apply the gradients of those to the run's model. The script keeps its gradients.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from atoll.learner.dataloader.sources import Source
 from atoll.learner.errors import JoinError, LearnerOverError
 from atoll.learner.join import terms_of
 from atoll.learner.learning_rate import current_learner
-from atoll.learner.optimizer_facts import rate_of
+from atoll.learner.optimizer_facts import has_state, rate_of
 from atoll.learner.optimizers import parameters_of
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
@@ -53,6 +53,7 @@ OWN_LENGTH = (
     "the run has a length of its own (--steps). If it ends before this loop does, the script is "
     "ended there: its schedule is cut off, and its last lines won't run"
 )
+HAS_RESUMED = "the script has resumed its stream by itself, so Atoll skips none of its batches"
 USE_ATTACH = "Call atoll.attach(model, optimizer) in the script instead"
 
 log = logging.getLogger("atoll.learner")
@@ -84,6 +85,8 @@ class _GuessedSite(Site):
         for model in models:
             self.watch(model)
         self._dealer.follow(models, sources)
+        if self._runtime.run_progress.has_resumed:
+            log.info(HAS_RESUMED)
         # These steps' batches were drawn before joining, so they are the same at every site.
         self._inputs.prefetched_steps = 1 + self._dealer.num_drawn_early
         atexit.register(self._warn_if_crashed)
@@ -110,7 +113,7 @@ class AnyLoop:
         self._num_skipped = 0
         """How many optimizer steps were undone. Reset by the first reported step."""
         self._saved: list[tuple[Tensor, Tensor]] = []
-        """During a step that will be undone: each parameter, and a copy of it in host memory."""
+        """During a step that will be undone: each weight and gradient, with a copy on the host."""
 
     @property
     def is_responsible(self) -> bool:
@@ -136,6 +139,7 @@ class AnyLoop:
             )
         if optimizer not in self._parameter_ids:  # this hook comes before those of the learner
             optimizer.register_step_post_hook(self._undo_step)
+        self._undo_step()  # if this optimizer is inside another, whose step has just begun
         self._parameter_ids[optimizer] = parameter_ids
         self._num_skipped += 1
         # Is there another optimizer in this process that trains something, but hasn't stepped yet?
@@ -145,16 +149,28 @@ class AnyLoop:
         )
         if not is_waiting or self._num_skipped >= MAX_SKIPPED_STEPS:
             self._join_or_exit(_without_wrappers(self._parameter_ids))
-        shards = (local_shard(each) for each in parameters_of(optimizer) if each.requires_grad)
-        self._saved = [(shard, shard.detach().to("cpu", copy=True)) for shard in shards]
+        self._prepare_undo(optimizer)
+
+    @torch.no_grad()
+    def _prepare_undo(self, optimizer: Optimizer) -> None:
+        """Copy the weights and the gradients. During the step, the gradients are zero, so that they
+        don't stay in the optimizer's momentum.
+        """
+        parameters = [each for each in parameters_of(optimizer) if each.requires_grad]
+        gradients = [local_shard(each.grad) for each in parameters if each.grad is not None]
+        gradients = [each for each in gradients if each.layout == torch.strided]
+        tensors = [*map(local_shard, parameters), *gradients]
+        self._saved = [(tensor, tensor.to("cpu", copy=True)) for tensor in tensors]
+        for gradient in gradients:
+            gradient.zero_()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @torch.no_grad()
     def _undo_step(self, *_: object) -> None:
-        """Restore the weights after a step that began before the site had joined."""
+        """Restore the weights and gradients after a step that began before the site had joined."""
         while self._saved:
-            parameter, saved = self._saved.pop()
-            parameter.copy_(saved)
+            tensor, saved = self._saved.pop()
+            tensor.copy_(saved)
 
     def before_forward(self, engine: Any) -> None:
         """Call this before a DeepSpeed engine's forward pass. With ZeRO, it joins at the first one
@@ -188,7 +204,7 @@ class AnyLoop:
         try:
             is_known = known_model is not None and not corrections.model
             models: Any = [known_model] if is_known else models_of(optimizers, corrections.model)
-            guessed = guess_loop(models, corrections)
+            guessed = guess_loop(models, corrections, has_checkpoint=has_state(optimizers))
         except LookupError as error:
             site_process.refuse(f"{error}. {USE_ATTACH}")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)

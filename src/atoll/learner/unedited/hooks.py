@@ -63,10 +63,26 @@ def watch_optimizers(torch: ModuleType) -> None:
     note_written_files()
     register_optimizer_step_pre_hook(before_step)
     sampler_hook.watch(may_be_any_loop)
+    _seed_spawned_ranks(sys.modules["torch.multiprocessing.spawn"])
     if site.WAIT_FOR_OPTIMIZER not in os.environ:  # `atoll run --wait-for-optimizer`
         _watch_backward(torch.autograd)
     if torch.distributed.is_available():
         _watch_process_group(torch.distributed)
+
+
+def _seed_spawned_ranks(spawn: ModuleType) -> None:
+    """Processes from `torch.multiprocessing.spawn` train, so they get the common seed, unlike the
+    other children of a script (`boot/sitecustomize.py`).
+    """
+
+    def start_processes(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        before = os.environ.pop(site.LAST_ARGUMENT, "")
+        try:
+            return original(*args, **options)
+        finally:
+            os.environ[site.LAST_ARGUMENT] = before
+
+    wrap(spawn, "start_processes", start_processes)
 
 
 def _watch_backward(autograd: ModuleType) -> None:

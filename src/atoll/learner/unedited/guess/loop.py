@@ -23,7 +23,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job
 from atoll.core.job_settings import JobSettings
-from atoll.core.placeholder_advice import counts_steps
+from atoll.core.placeholder_advice import step_counts
 from atoll.core.settings import LARGEST_BUDGET
 from atoll.learner.adapter.command_advice import command_words
 from atoll.learner.dataloader.loaders import data_of, length_of, require_loader_internals
@@ -52,7 +52,9 @@ class GuessedLoop:
     """The guesses for display, written as the `[job]` settings that would override them."""
 
 
-def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> GuessedLoop:
+def guess_loop(
+    models: Sequence[nn.Module], corrections: JobSettings, has_checkpoint: bool
+) -> GuessedLoop:
     """Guess the job of the loop that the calling thread is in. Raises LookupError if
     `corrections.rows` matches no loader that the loop reads. A correction of 0 means "not set".
     """
@@ -67,7 +69,9 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
         steps=corrections.steps or _guess_steps(script, accumulation),
         training=guess_training(),
         ends_itself=True,  # Atoll can't make this loop shorter or longer
-        counts_steps=counts_steps(command_words()) or not (script and script.may_end_with_data),
+        counts_steps=bool(step_counts(command_words()))
+        or not (script and script.may_end_with_data),
+        has_checkpoint=has_checkpoint,
         least_rows=max(MIN_SLICE_SAMPLES, corrections.least_rows or _min_slice_for(models)),
     )
     name = " and ".join(type(model).__name__ for model in models)[:LONGEST_NAME]
@@ -83,19 +87,20 @@ def _guess_data(sources: Sequence[Source]) -> Data:
     if not sources:
         return Data()  # nothing is known
     # The smallest batch limits the slices of all. A stream of finished batches has a size of 0.
-    smallest = min(sources, key=lambda source: source.batch_size)
+    batch_size = min(source.batch_size for source in sources)
+    latest = sources[-1]  # an earlier one may only have provided a fixed validation batch
     streams = [source for source in sources if source.is_stream]
     if not streams:
-        assert smallest.loader is not None
-        data = data_of(smallest.loader)
+        assert latest.loader is not None
+        data = data_of(latest.loader)
     else:
         is_shared = any(stream.loader is None for stream in streams)
         data = Data(
-            num_batches=length_of(smallest.loader),
+            num_batches=length_of(latest.loader),
             order="shared" if is_shared else "begun_stream",
             sketch=sketch_of_stream([streams[0].first_table]),
         )
-    return replace(data, batch_size=smallest.batch_size, num_loaders=len(sources))
+    return replace(data, batch_size=batch_size, num_loaders=len(sources))
 
 
 def _guess_steps(script: ScriptLoop | None, accumulation: int) -> int:
@@ -109,17 +114,20 @@ def _guess_steps(script: ScriptLoop | None, accumulation: int) -> int:
 def training_sources(num_samples: int = 0) -> list[Source]:
     """The iterators that the loop is reading, in the order in which it has read them last.
 
-    Unless `num_samples` is 0, choose the loader whose dataset has that size, or raise LookupError.
+    Unless `num_samples` is 0, choose the loaders whose datasets have that size, or raise
+    LookupError.
     """
     used = sources_read()
     if num_samples:
-        sizes = {length_of(source.data): source for source in used if source.loader is not None}
+        sizes = [length_of(source.data) for source in used if source.loader is not None]
         if num_samples not in sizes:
-            found = " and ".join(map(str, sizes)) or "no"
+            found = " and ".join(map(str, dict.fromkeys(sizes))) or "no"
             raise LookupError(
                 f"[job] rows is {num_samples}, but the loop's loaders have {found} samples"
             )
-        return [sizes[num_samples]]
+        used = [
+            each for each in used if each.loader is not None and length_of(each.data) == num_samples
+        ]
     # A loader that was read to its end, such as to compute statistics, is no longer in use.
     return [source for source in used if not source.is_exhausted] or used[-1:]
 

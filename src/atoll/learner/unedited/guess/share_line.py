@@ -15,11 +15,14 @@ from contextlib import suppress
 from pathlib import PurePath
 from types import FrameType
 
+from atoll.core.placeholder_advice import step_counts
+from atoll.learner.adapter.command_advice import command_words
 from atoll.learner.unedited.guess.expressions import (
     EVALUATION_ERRORS,
     RANGES,
     SAME_LENGTH,
     called_name,
+    collection_of,
     value_of,
 )
 
@@ -32,7 +35,7 @@ def where_to_share(loop: ast.AST, frame: FrameType) -> str:
     for name in _iterators_in(loop, frame):
         line = f"`import atoll; {name} = atoll.share({name})`"
         return f"In {file}, add {line} after the line that creates {name}"
-    if not isinstance(loop, ast.For) or _only_counts(loop):
+    if not isinstance(loop, ast.For) or _only_counts(loop, frame):
         return ""
     source = _unwrapped(loop.iter)
     code = ast.unparse(source)
@@ -57,11 +60,21 @@ def _unwrapped(source: ast.expr) -> ast.expr:
     return source
 
 
-def _only_counts(loop: ast.For) -> bool:
-    """Whether a loop goes over a range without a stride, and doesn't index anything with it."""
-    source = _unwrapped(loop.iter)
-    if not (isinstance(source, ast.Call) and called_name(source) in RANGES) or len(source.args) > 2:
-        return False
-    indices = (node.slice for node in ast.walk(loop) if isinstance(node, ast.Subscript))
-    indexed_by = {ast.unparse(node) for index in indices for node in ast.walk(index)}
-    return ast.unparse(loop.target) not in indexed_by
+def _only_counts(loop: ast.For, frame: FrameType) -> bool:
+    """Whether a loop goes over the command's steps, or over a range with which it reads nothing."""
+    collection = collection_of(loop, frame)
+    collection = getattr(collection, "iterable", collection)  # inside tqdm
+    if not isinstance(collection, range):  # perhaps a range whose limits can't be evaluated
+        source = _unwrapped(loop.iter)
+        if not (isinstance(source, ast.Call) and called_name(source) in RANGES):
+            return False
+        collection = range(0, 0, 2 if len(source.args) > 2 else 1)
+    if {len(collection), collection.stop, collection.stop - 1} & {*step_counts(command_words())}:
+        return True
+    read = (
+        node.slice
+        for node in ast.walk(loop)
+        if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Load)
+    )
+    indices = {ast.unparse(node) for index in read for node in ast.walk(index)}
+    return collection.step == 1 and ast.unparse(loop.target) not in indices
