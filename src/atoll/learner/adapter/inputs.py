@@ -21,7 +21,7 @@ import hmac
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -37,11 +37,12 @@ from atoll.learner.device_scalars import DeviceScalars
 from atoll.learner.observing import Observing
 from atoll.tensors.shards import is_sharded
 
+Key = TypeVar("Key")
 MOST_VALUES = 2**16
 """A checksum covers only about this many evenly spaced values of a larger tensor."""
 HASH_MULTIPLIER = 0x2545F4914F6CDD1D
 SEPARATE_CALLS = 4
-"""So many of the first calls in each step also get a checksum of their own."""
+"""For this many of a step's calls, the main input also gets a checksum of its own."""
 NOT_SAMPLES = re.compile(
     r"mask|position|pos_ids|label|target|type_ids|seq_?len|lengths|noise(?!d)|timestep|sigma"
     r"|(^|/)(y|z|t|pos|eps|latent|h|hx|hidden|state)(/|$)"
@@ -148,28 +149,25 @@ class Inputs:
 
     def _record_window(self, window: _PendingWindow, checksums: Mapping[str, float]) -> None:
         """Combine a window's checksums into one for each input, and put them in `received`."""
-        series: dict[tuple[int, str], list[float]] = {}
+        by_input: dict[tuple[int, str], list[float]] = {}
+        by_call: dict[tuple[int, str, int], list[float]] = {}
         for batch in window.batches:
             for name in batch.checksums:
-                series.setdefault((batch.model, name), []).append(
-                    checksums[f"{batch.number}/{name}"]
-                )
-        varying = {key: values for key, values in series.items() if len(set(values)) > 1}
+                value = checksums[f"{batch.number}/{name}"]
+                by_input.setdefault((batch.model, name), []).append(value)
+                by_call.setdefault((batch.model, name, batch.call), []).append(value)
+        by_input, by_call = _varying(by_input), _varying(by_call)
         # A GAN's two models each have a main input, and the sites are only alike if both are.
-        main: dict[int, tuple[int, str]] = {}
-        for model, name in varying:
+        main: dict[int, str] = {}
+        for model, name in by_input:
             if not NOT_SAMPLES.search(name):
-                main.setdefault(model, (model, name))
-        main_values = [(model, value) for model, key in main.items() for value in varying[key]]
+                main.setdefault(model, name)
+        main_values = [(key[0], value) for key in main.items() for value in by_input[key]]
         if not is_worth_comparing(main_values):
             return
-        # A discriminator gets real and generated samples in turn, and only the real may be alike.
-        by_call: dict[tuple[int, int], list[float]] = {}
-        for batch in window.batches:
-            if batch.call < SEPARATE_CALLS and batch.model in main:
-                value = checksums.get(f"{batch.number}/{main[batch.model][1]}", 0)
-                by_call.setdefault((batch.model, batch.call), []).append(value)
-        inputs = [each for each in (*by_call.items(), *varying.items()) if len(set(each[1])) > 1]
+        # Its discriminator gets real and generated samples in turn, and only the real may be alike.
+        calls = [(key, values) for key, values in by_call.items() if key[:2] in main.items()]
+        inputs = [*calls[:SEPARATE_CALLS], *[*by_input.items()][:MOST_TENSORS]]
 
         def keyed(values: object) -> str:
             return hmac.new(self._key, repr((window.salt, values)).encode(), "sha256").hexdigest()
@@ -177,10 +175,12 @@ class Inputs:
         self.received = self.received._replace(
             window=window.first_batch,
             checksum=f"{window.salt}-{keyed(main_values)[:16]}",
-            input_checksums=tuple(keyed(each)[:12] for each in inputs)[
-                : SEPARATE_CALLS + MOST_TENSORS
-            ],
+            input_checksums=tuple(keyed(each)[:12] for each in inputs),
         )
+
+
+def _varying(series: dict[Key, list[float]]) -> dict[Key, list[float]]:
+    return {key: values for key, values in series.items() if len(set(values)) > 1}
 
 
 def data_in(batch: object) -> dict[str, Tensor]:

@@ -13,7 +13,8 @@ def losses_of(path):
     if path is not None and scoring.is_export(path):
         scoring.load_export(model, path)
     elif path is not None:
-        model.load_state_dict(torch.load(path)["model"])
+        weights = torch.load(path)["model"].items()  # with a prefix, if the model was compiled
+        model.load_state_dict({name.removeprefix("_orig_mod."): value for name, value in weights})
     tokens = torch.tensor(np.fromfile("inputs/tokens/val.bin", np.uint16).astype(int))
     windows = tokens.unfold(0, 33, 33)[:, None]
     return torch.stack([model(window[:, :-1], window[:, 1:])[1] for window in windows])
