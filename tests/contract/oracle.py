@@ -265,7 +265,9 @@ class Oracle:
 
     @property
     def _has_quit(self) -> bool:
-        return any(each.quits_at in self._ends for each in self._case.machines)
+        """A restarted loop may get to its stream's end before the step at which others stop."""
+        has_stopped_alone = {self._case.stops_at, 1.0} <= self._ends
+        return has_stopped_alone or any(each.quits_at in self._ends for each in self._case.machines)
 
     def _has_lost_work_in_outage(self) -> bool:
         return any(self._weights[step] < 1 for step in self._in_outage)

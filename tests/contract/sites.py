@@ -403,7 +403,7 @@ class Site(LearnerNode):
             self.loader = Loader(case, self.machine, self.plan, lambda: self.core.state.run, life)
             self._num_samples = self.plan.assignment.step_size or self.machine.batch_size
             self.world.oracle.loop_began(self.number)
-            self._after(0.0, self._boundary)
+            self._after(0.0, self._end_loop if self.loader.is_exhausted else self._boundary)
         super()._carry_out(effect)
         if isinstance(effect, fx.Over):
             self._after(1.0, lambda: self._after_leaving(effect))
@@ -491,6 +491,8 @@ class Site(LearnerNode):
             self._after(1.0, self._end_loop)
             return
         share = self.machine.quits_at or case.stops_at or 1.0
+        if self.loader and self.loader.is_exhausted:  # before it got to the step at which it quits
+            share = 1.0
         is_cut_off = self.world.syncer.alive and not self._reaches_the_syncer
         self.world.oracle.loop_ended(self.number, share, self.step, is_cut_off)
         self._report(PartDone(self.step, case.waits_for_model or case.way not in LOOPS))

@@ -17,9 +17,11 @@ ONCE_FAILED = (
     *(373451, 2000940, 4001457, 4002832, 5003600, 6004760),
 )
 """Each has found a bug. They describe other jobs after a change to `cases.draw`."""
+FAILED_WITH_STREAMS = (648, 1215, 1461, 1812, 4028)
+SEEDS = (*ONCE_FAILED, *FAILED_WITH_STREAMS)
 
 
-@pytest.mark.parametrize("seed", [*range(NUM_SEEDS - len(ONCE_FAILED)), *ONCE_FAILED])
+@pytest.mark.parametrize("seed", [*range(NUM_SEEDS - len(SEEDS)), *SEEDS])
 def test_job_keeps_the_contract(seed: int) -> None:
     played = play(seed, has_any_loader=seed not in ONCE_FAILED)
     assert not played.broken, played

@@ -46,10 +46,14 @@ def final_loop_ends(state: WorkloadState) -> list[LoopEnd]:
 
     An end is *early* if the loop didn't take the steps in its config. An error may have caused
     that, so such an end is only *final* once the site's command has succeeded. Early ends are
-    ignored if any loop has reached its planned end: those loops only left work undone.
+    ignored if any loop has reached its planned end: those loops only left work undone. Estimated
+    ends are ignored while another loop can show the exact one.
     """
     ends = [seat.end for seat in state.seats.taken.values() if seat.end and seat.end.is_final]
-    return [end for end in ends if not end.is_early] or ends
+    if as_planned := [end for end in ends if not end.is_early]:
+        return as_planned
+    exact = [end for end in ends if not end.is_estimate]
+    return exact if exact or whole_loops(state) else ends
 
 
 def is_length_as_planned(state: WorkloadState) -> bool:

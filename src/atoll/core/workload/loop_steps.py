@@ -117,21 +117,25 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
     # seat's plan keeps the full length. Accept either. A length of 0 is unknown.
     full_steps = seat.plan.job.total_steps
     lengths = plan.job.total_steps, full_steps
-    counts = [own_steps]
-    # A loop whose stream has skipped batches gets to the stream's end in fewer steps.
-    has_skipped = plan.job.data.is_loop_stream and not seat.runs_to_own_end
-    reported = slices.position_of(state, site.seat)
-    if has_skipped:
-        counts.append(reported // max(1, state.length.step_work_of(plan)))
-    is_early = not any(_is_about(n, length) for n in counts for length in lengths if length)
+    step_work = state.length.step_work_of(plan)
+    is_early = not any(_is_about(own_steps, length) for length in lengths if length)
 
     # The seat's work in all, including that of its earlier loops.
-    work = seat.work_before_loop + own_steps * state.length.step_work_of(plan)
+    work = seat.work_before_loop + own_steps * step_work
     if own_steps < full_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
 
+    reported = slices.position_of(state, site.seat)  # 0 unless it trains on slices
+    is_whole_order = seat.runs_to_own_end and not seat.work_before_loop
+    if reported and plan.job.data.is_loop_stream and not is_whole_order:
+        # Its stream has skipped batches, and may have ended on the way to the seat's next slice.
+        upcoming = slices.next_slicing(state, site.seat)
+        position = max(round(work), reported, upcoming.first_sample if upcoming else 0)
+        is_early &= not any(_is_about(position // step_work, each) for each in lengths if each)
+        return LoopEnd(position, position, is_early, is_confirmed, is_estimate=True)
+
     # The position at which the loop has ended. `work` counts whole batches, so it is an estimate.
-    if seat.runs_to_own_end or has_skipped:
+    if seat.runs_to_own_end:
         # The run has let this loop take all its steps. Its reported position may be further,
         # because a step may have more batches than Atoll knows.
         position = max(round(work), reported)

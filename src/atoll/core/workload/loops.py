@@ -41,6 +41,7 @@ from collections.abc import Iterable
 from typing import Literal
 
 from atoll.core.job import PLACEHOLDER_RULES
+from atoll.core.method.interface import MemberView
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.workload import slices
@@ -128,6 +129,13 @@ def seat_work_done(state: WorkloadState, number: int) -> float:
     member = state.view.roster.members.get(seat.site)  # None if no learner is in the seat
     unmerged_work = state.life_of(member).unmerged_work if member else 0.0
     return seat.merged_work + unmerged_work
+
+
+def fraction_kept(state: WorkloadState, member: MemberView) -> float:
+    """How much of its seat's work a loop on whole batches hasn't lost, as in an outage."""
+    step_work = state.length.step_work_of(state.plan_of(member))
+    trained = state.seat_of(member).work_before_loop + member.own_steps * step_work
+    return min(1.0, seat_work_done(state, state.sites[member.name].seat) / max(1, trained))
 
 
 def seat_work_left(

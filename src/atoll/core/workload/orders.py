@@ -127,12 +127,19 @@ def end_leases(
 
 
 def record_stream_position(
-    state: WorkloadState, settings: ProtocolSettings, member: MemberView, out: Recorder
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    member: MemberView,
+    out: Recorder,
 ) -> None:
     """Log how far a site has read in its stream: once a round (H steps), and when it stops."""
     site, position = state.sites.get(member.name), member.report.received.stream_position
     if site is None or not position:  # a guest, or a site without a stream
         return
+    if loops.kind_of(state, run) in ("own", "marked"):
+        # A plain loop ends with its stream, so a restart has to leave room for any lost work.
+        position = round(position * loops.fraction_kept(state, member))
     if position == state.seats.stream_positions.get(site.seat):  # the log already has it
         return
     life = state.life_of(member)

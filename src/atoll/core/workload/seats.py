@@ -52,6 +52,8 @@ class LoopEnd:
     """Whether the loop's length differed from its config's, as with early stopping."""
     is_confirmed: bool
     """Whether the site's command has succeeded. Until then, an error may have ended the loop."""
+    is_estimate: bool = False
+    """Whether the loop has skipped batches of a stream, so that its steps don't show the length."""
 
     @property
     def is_final(self) -> bool:

@@ -99,7 +99,7 @@ class JobWorkload:
 
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
         orders.grant_leases(self.state, member, out)
-        orders.record_stream_position(self.state, self.settings, member, out)
+        orders.record_stream_position(self.state, self.settings, self.run, member, out)
 
     def finish_data(self, member: MemberView, count_unsaved: bool, out: Recorder) -> None:
         orders.end_leases(self.state, member, count_unsaved, out)
