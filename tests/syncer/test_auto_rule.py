@@ -18,7 +18,7 @@ def layout_of(numel: int) -> Layout:
     return Layout.from_specs([matrix, TensorSpec("norm.weight", (1000,), "vector")], 8)
 
 
-@pytest.mark.parametrize(("numel", "num_sites"), [(10**5, 1), (10**5, 8), (10**10, 2)])
+@pytest.mark.parametrize(("numel", "num_sites"), [(10**5, 3), (10**5, 8), (10**10, 4)])
 @pytest.mark.parametrize(
     ("varied", "rule", "momentum"), [((), "lifted", 0.5), (("norm.weight",), "mean", 0.3)]
 )
@@ -41,6 +41,13 @@ def test_two_sites_whose_rate_is_scaled_have_no_momentum(
     settings = settings_from(RUN | {"protocol": {"M": num_sites}})
     merging = choose_merging(settings, layout_of(10**6), ("norm.weight",), training)
     assert merging.settings.outer == OuterSettings(1, momentum)
+
+
+@pytest.mark.parametrize("num_sites", [1, 2])
+def test_new_model_at_two_sites_has_no_momentum(num_sites: int) -> None:
+    settings = settings_from(RUN | {"protocol": {"M": num_sites}})
+    merging = choose_merging(settings, layout_of(10**6), (), NEW_MODEL)
+    assert (merging.settings.rule, merging.settings.outer) == ("lifted", OuterSettings(1, 0))
 
 
 def test_new_model_with_several_optimizers_gets_the_mean() -> None:

@@ -45,7 +45,8 @@ def explain(problem: problems.Problem, to: Audience) -> str:
             )
             return (
                 "this run takes its length from its sites, but this training loop doesn't tell "
-                f"Atoll one. Pass steps or epochs to atoll.attach, or give the run a length: {fix}"
+                f"Atoll one. Give the run a length: {fix}. If the script calls atoll.attach, you "
+                "can pass steps or epochs there instead"
             )
         case problems.OtherData(first, second, first_samples, second_samples):
             how = f"{first_samples:,} samples at {first}, but {second_samples:,} at {second}"

@@ -204,7 +204,7 @@ class AtollCallback(Callback):
         if loaders is not self._divided_loaders:
             self._divided_loaders = loaders
             self._config_val_check_batch = trainer.val_check_batch
-            # A `Job` can only describe a single loader. Several are only shuffled per site.
+            # A `Job` can only describe a single loader. Several get no leases.
             for loader in loaders.flattened:
                 if isinstance(loader, DataLoader):
                     self._site.share(loader)

@@ -26,7 +26,7 @@ def choose_merging(
     the kind of training that the first trusted site reported. These kinds matter here:
 
         `NEW_GAME`    a new model with several optimizers: it gets the mean
-        `FINE_TUNE`   the outer momentum depends on the number of learners
+        `FINE_TUNE`   like a new model, it has no outer momentum with one or two learners
         `NOT_NEW`     (several kinds) the model is pretrained, however its weights look
     """
     training = settings.run.training_before or training  # a continued run keeps its kind
@@ -51,8 +51,9 @@ def choose_merging(
     # Keep the outer optimizer's values that the user has set. The rest follow from the rule.
     values = asdict(settings.merge.outer)
     given = {name: value for name, value in values.items() if name not in settings.auto_keys}
-    if training == FINE_TUNE and not is_new:
-        given.setdefault("momentum", outer_momentum(settings.protocol.M))
+    is_fine_tune = training == FINE_TUNE and not is_new
+    if (is_fine_tune or rule == "lifted") and not outer_momentum(settings.protocol.M):
+        given.setdefault("momentum", 0.0)
     merge = with_outer_optimizer(replace(settings.merge, rule=rule), given, settings.protocol)
     return Merging(merge, f"{reason} ({evidence})", is_new)
 

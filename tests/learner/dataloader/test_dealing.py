@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import atoll
 from atoll.core.batch_slices import NO_SLICE, BatchSlice, Stretch
-from atoll.core.job import Job, RunRules, assign
+from atoll.core.job import Data, Job, RunRules, assign
 from atoll.core.messages import Granted, RunProgress
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings
@@ -137,6 +137,23 @@ def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -
         orders.append([row for batch in islice(epochs_of(loader), len(loader)) for row in batch])
     assert sum(one == other for one, other in zip(*orders, strict=False)) < 20
     assert all(len(set(order)) > 0.7 * len(ROWS) for order in orders)
+
+
+@pytest.mark.parametrize("num_alone", [0, 21])
+def test_sites_of_a_trainer_divide_each_of_its_loaders_and_keep_pairs(num_alone: int) -> None:
+    """As in Lightning. The second site joins when the first has trained `num_alone` batches."""
+    job, rows = Job(Data(num_batches=101), epochs=1), [set[int](), set[int]()]
+    for seat, num_done in enumerate((0, num_alone)):
+        loaders = [loader_of(batch_size=4, shuffle=True, generator=seeded(n)) for n in (0, 1, 1)]
+        dealer = Process(RunProgress(seat=seat), seat, progress=(num_done + 0.5) / 101).dealer(job)
+        for loader in loaders:
+            dealer.set_main_loader(loader)
+        num_steps = (102 + num_alone) // 2 - num_done
+        for first, second, paired in islice(zip(*loaders, strict=True), num_steps):
+            assert first != second == paired
+            rows[0].update(first)
+            rows[1].update(second)
+    assert rows == [set(ROWS)] * 2
 
 
 def test_workers_only_prefetch_two_steps_of_leased_batches() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import random
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any
@@ -27,7 +28,7 @@ class Numbers(IterableDataset[int]):
 def seated(
     number: int, num_seats: int, start: int = 0, added_at: tuple[int, ...] = (), **options: Any
 ) -> tuple[StreamSeat, DataLoader[Any]]:
-    seat = StreamSeat(RunProgress(seat=number, added_at=added_at), num_seats, start, margin=0)
+    seat = StreamSeat(RunProgress(seat=number, added_at=added_at), num_seats, start, 0, "seed")
     loader = DataLoader(options.pop("stream", None) or Numbers(), None, **options)
     divide_stream(loader, StreamSeat(RunProgress(), 2, 0, 0), incarnation=1)  # an earlier training
     divide_stream(loader, seat, incarnation=2)
@@ -48,6 +49,23 @@ def test_sites_begin_with_different_rows_of_a_stream_and_lose_none() -> None:
     in_worker = pickle.loads(pickle.dumps(loaders[2].dataset))
     in_worker.first = 9
     assert list(in_worker) == [11, 9, 10]
+    assert isinstance(in_worker, Numbers), "litdata's loader checks that"
+
+
+class Shuffled(Numbers):
+    def __iter__(self) -> Iterator[int]:
+        for first in range(0, 120, 12):
+            yield from random.sample(range(first, first + 12), 12)
+
+
+def test_sites_cover_a_stream_that_shuffles_with_the_global_random_numbers() -> None:
+    orders = [list(seated(number, 2, stream=Shuffled())[1]) for number in range(2)]
+    for epoch in (slice(60), slice(60, None)):
+        assert sorted(orders[0][epoch] + orders[1][epoch]) == list(range(120))
+    assert orders[0][60:] != orders[1][:60], "each epoch has another order"
+    before = random.getstate()
+    assert list(seated(1, 2, 24, stream=Shuffled())[1]) == orders[1][12:], "after a restart"
+    assert random.getstate() == before
 
 
 @pytest.mark.parametrize("num_read", [2, 6, 9])

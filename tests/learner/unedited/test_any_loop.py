@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 from collections.abc import Callable
 
 import pytest
@@ -60,6 +61,12 @@ def test_model_whose_only_child_has_all_parameters_is_no_wrapper() -> None:
     assert found_in(model, model, "") is model
 
 
+def test_model_is_found_after_the_script_has_frozen_the_garbage_collector() -> None:
+    model = language_model()
+    gc.freeze()
+    assert models_of([torch.optim.SGD(model.parameters())], "") == [model]
+
+
 def test_user_can_name_another_model() -> None:
     inner = nn.Sequential(nn.Linear(4, 4))
     outer, optimizer = Holder(inner=inner), torch.optim.SGD(inner.parameters())
@@ -74,6 +81,7 @@ def test_step_before_joining_is_undone_but_has_its_gradients(
 ) -> None:
     """Its gradients belong to weights that joining may replace. nanochat's Muon stacks them."""
     monkeypatch.setattr(AnyLoop, "_join_or_exit", lambda *_: None)
+    monkeypatch.setattr(AnyLoop, "is_responsible", True)  # an earlier test may have joined
     model = nn.Linear(4, 1)
     optimizer, before = torch.optim.AdamW(model.parameters()), model.weight.clone()
     model(torch.ones(4)).backward()

@@ -64,7 +64,8 @@ PLACEHOLDER_STEPS: Mapping[BatchRule, str] = {
 PLACEHOLDER_COST = "The slowest site sets the time, and nobody makes up for one that is lost"
 WHY_WHOLE: Mapping[BatchRule, str] = {
     # The loop can train on slices, but the run has given it whole batches:
-    "sliced": 'no other site is known to have the same data ([run] data = "same" says so)',
+    "sliced": "no other site is known to have the same data. A {{site}} in the command may "
+    'stand for its own data. If the data is the same, add --data same, or [run] data = "same"',
     # Its batch can't or mustn't be divided:
     "turned_off": "the run file says divide_batch = false",
     "reinforcement": "it learns by reinforcement",

@@ -114,6 +114,9 @@ class Dealer:
         self._iterations = WeakKeyDictionary[Source, _Iteration]()
         self._others = WeakKeyDictionary[DataLoader[Any], LoaderState]()
         """The training loaders that aren't feeds."""
+        self._by_start: dict[tuple[int, str], LoaderState] = {}
+        """Those that a trainer has shared since its last step, by their length and first batch.
+        Loaders that agree in both are paired, so they get the same order."""
         self._models: Sequence[nn.Module] = ()
         """The models of an unedited loop, from `follow`; otherwise empty."""
         self._training_flags: list[bool] = []
@@ -177,6 +180,12 @@ class Dealer:
         loader = inner_loader(loader)  # without accelerate's wrapper
         if self._seed_index is None:
             self._seed_index = self._choose_seed_index(original_sampler(loader))
+        if self._assignment.reading == "own":  # then the trainer may have several loaders at once
+            start = length_of(loader), repr(list(islice(original_sampler(loader), 1)))
+            if start not in self._by_start:
+                self._by_start[start] = self._new_state(loader, feed=None)
+            self._others[loader] = replace(self._by_start[start])
+            return
         self._feeds = self._feeds or [Feed(loader.dataset)]
         self._give_loader(self._feeds[0], loader)
 
@@ -217,6 +226,7 @@ class Dealer:
         """Call this after each step, before the learner is told. It updates the `slicer`."""
         since_s, self._last_step_at_s = self._last_step_at_s, time.monotonic()
         self._num_steps += 1
+        self._by_start.clear()
         if self._is_following and self._num_steps == WHOLE_STEPS:
             self._drop_idle_feeds()
         elif self._is_following and self._num_steps > WHOLE_STEPS:
@@ -376,20 +386,36 @@ class Dealer:
         number = self._num_adopted[length, order] // num_paired
         self._num_adopted[length, order] += 1
         seed_index = f"{self._seed_index or 0}{f'/{order}' if order != 0 else ''}"
-        # In its own order, site number k (its seat) begins k/num_sites of the way into each epoch.
         seat = 0 if learner.terms.has_own_data else learner.run_progress.seat
         num_sites = learner.terms.protocol.M
+        own_seed, start = self._own_order(length, seat)
         return LoaderState(
             # Two orders of the batches: the one that all sites share, and this site's own.
             common=SeededEpochs(sampler, f"{learner.run_seed}/{seed_index}"),
-            own=SeededEpochs(sampler, f"{learner.data_seed}/{seed_index}/{number + 1}"),
+            own=SeededEpochs(sampler, f"{own_seed}/{seed_index}/{number + 1}"),
             num_batches=length_of(sampler),
             batch_samples=batch_samples,
-            start=(seat * length // num_sites) % max(1, length),
+            start=start,
             leases=self._request_leases(loader, batch_samples) if is_leased else None,
             seat=seat,
             num_sites=num_sites,
         )
+
+    def _own_order(self, num_batches: int, seat: int) -> tuple[int, int]:
+        """The seed of this site's own order of a loader, and the batch at which its epochs begin.
+
+        The site with seat k begins k/M of the way into each epoch. A trainer with several loaders
+        gets no leases, so its sites use one seed, and these starting points divide the data. With
+        two sites and 100 batches, of which 20 are trained, seat 1 begins at batch 60.
+        """
+        learner, job, num_sites = self._learner, self._job, self._learner.terms.protocol.M
+        num_done = int(learner.progress * job.total_steps * job.accumulation)
+        lacks_leases = job.data.order == "unknown" and job.total_steps and not self._is_following
+        # After the first epoch, or in a further seat, it could begin where another site began.
+        has_own_start = num_done < num_batches and seat < num_sites
+        if lacks_leases and has_own_start and not learner.terms.has_own_data:
+            return learner.run_seed, (seat * num_batches + num_done) // num_sites
+        return learner.data_seed, (seat * num_batches // num_sites) % max(1, num_batches)
 
     def _request_leases(
         self, loader: DataLoader[Any], batch_samples: float

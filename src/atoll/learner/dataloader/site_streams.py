@@ -15,6 +15,7 @@ import logging
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from atoll.core.job import Assignment, Job
@@ -111,7 +112,10 @@ def _new_seat(
     num_seats_now = num_seats + len(run.added_at)  # `added_at` has one entry per added seat
     # For each sample that the site trains on, it reads one sample for every seat.
     margin = margin_batches * batch_samples * num_seats_now
-    return StreamSeat(run, num_seats, start, margin)
+    # If the site's processes have different seeds, their streams may rely on that to differ.
+    seed_index = learner.exchange(torch.initial_seed()).index(torch.initial_seed())  # an all-gather
+    seed = f"{learner.run_seed}/{seed_index}" if num_seats > 1 else ""
+    return StreamSeat(run, num_seats, start, margin, seed)
 
 
 class SeatOrderedStream(IterableDataset[Any]):
@@ -129,11 +133,18 @@ class SeatOrderedStream(IterableDataset[Any]):
         samples: Iterator[Any] = self._seat.samples_of(self._stream)
         return samples
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> type[Any]:
+        return type(self._stream)  # litdata's loader checks its dataset with `isinstance`
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return SeatOrderedStream, (self._stream, self._seat, 0), {"_first_epoch": self._first_epoch}
+
     def __len__(self) -> int:
         return len(self._stream)  # raises TypeError if it has none, which is how callers find out
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or name == "_stream":  # happens while a worker unpickles it
+        if name.startswith("__"):  # such as `__setstate__`, which unpickling looks for
             raise AttributeError(name)
         found = getattr(self._stream, name)
         if name == "set_epoch":

@@ -12,6 +12,9 @@ sample, starting at a different offset. With three seats:
 So a site whose stream differs from the others', or the last surviving site, still gets every
 sample. The cost is that a site reads M samples for each sample that it trains on.
 
+A stream may shuffle with the global random numbers, which differ by site. So the first M sweeps run
+with random numbers that all sites share, and each of them covers the stream once.
+
 The syncer records how far each seat has read, and at which positions seats were added
 (`core/workload/seats.py`). A site that starts or restarts skips ahead to its seat's position.
 `site_streams.py` applies this order to a trainer's loader.
@@ -21,14 +24,16 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch.utils.data import get_worker_info
 
 from atoll.core.messages import RunProgress
 from atoll.core.workload.seats import MAX_ADDED_STREAM_SEATS
+from atoll.learner.dataloader.epochs import PrivateRandom, Seeds
 
+T = TypeVar("T")
 NEVER = 2**62
 """Fills the unused entries in the list of added seats, which has to stay sorted."""
 _POSITION, _HAS_STEPPED, _NUM_SKIPPED, _ADDED_AT = range(4)
@@ -40,10 +45,13 @@ class StreamSeat:
 
     `num_seats` is the number of seats that the run began with. A seat that is added while this site
     trains takes effect at least `margin` samples later, so that all of the site's processes and
-    loader workers learn of it in time.
+    loader workers learn of it in time. `seed` is for the random numbers that the sites share.
     """
 
-    def __init__(self, run: RunProgress, num_seats: int, start: int, margin: int) -> None:
+    def __init__(
+        self, run: RunProgress, num_seats: int, start: int, margin: int, seed: str = ""
+    ) -> None:
+        self._seed = seed
         self._seat_number, self._num_initial_seats, self._margin = run.seat, num_seats, margin
         self.start = start
         """The position at which the site starts: how many samples count as read already."""
@@ -72,6 +80,7 @@ class StreamSeat:
     def cancel_skip(self) -> None:
         """Skip nothing, because the stream is already at `start`, or is read from its beginning."""
         self.skip = 0
+        self._seed = ""  # the shared random numbers would repeat what the run has read
 
     def share_with_workers(self) -> None:
         """Move the seat's state to shared memory, so that a loader's worker processes see it."""
@@ -92,13 +101,16 @@ class StreamSeat:
         reader = _StreamReader(shared, self._num_initial_seats)
         if shared[_HAS_STEPPED]:  # a later epoch continues the count, and skips nothing
             reader.position = int(shared[_POSITION])
-            num_to_skip = 0
+            num_to_skip, seed = 0, ""
         else:
-            reader.position = self.start
+            reader.position, seed = self.start, self._seed
             num_to_skip = self.skip // reader.num_workers  # each worker skips in its own shard
         offset, num_sweeps = self._seat_number, 0
         while num_sweeps < self._num_initial_seats:
-            length = yield from reader.sweep(stream, offset, num_to_skip)
+            sweep = reader.sweep(stream, offset, num_to_skip)
+            if seed:
+                sweep = _seeded(sweep, f"{seed}/{offset - self._seat_number}/{reader.worker_id}")
+            length = yield from sweep
             if 0 < length <= num_to_skip:
                 # The whole stream was skipped, so its length is now known. To skip 250 samples of
                 # 100, pass over two sweeps, and skip 50 samples of the next.
@@ -108,6 +120,19 @@ class StreamSeat:
                 num_to_skip = 0
                 offset += 1
                 num_sweeps += 1
+
+
+def _seeded(samples: Generator[Any, None, T], seed: str) -> Generator[Any, None, T]:
+    """Run a generator with global random numbers of its own."""
+    numbers = PrivateRandom(Seeds.of(seed))
+    while True:
+        try:
+            with numbers.in_use():
+                sample = next(samples)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        yield sample
 
 
 class _StreamReader:
@@ -121,7 +146,7 @@ class _StreamReader:
         self._shared, self._num_initial_seats = shared, num_initial_seats
         worker = get_worker_info()
         self.num_workers = worker.num_workers if worker else 1
-        self._is_first_worker = worker is None or worker.id == 0
+        self.worker_id = worker.id if worker else 0
         self.position = 0
         """How many samples all workers have read, assuming that they read equally fast."""
 
@@ -155,5 +180,5 @@ class _StreamReader:
 
     def _advance(self) -> None:
         self.position += self.num_workers
-        if self._is_first_worker:
+        if self.worker_id == 0:
             self._shared[_POSITION] = self.position

@@ -66,6 +66,7 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
     # These needn't refer to their engine, but every engine refers to its class, so search from
     # there. `gc.get_objects()` would crash any other thread that is building a tuple.
     addresses = set(map(place_of, parameters))
+    gc.unfreeze()  # the script's `gc.freeze` would hide the engine
     referrers = gc.get_referrers(*_with_subclasses(engine_class))
     engines = [referrer for referrer in referrers if issubclass(type(referrer), engine_class)]
     for engine in engines:

@@ -117,4 +117,5 @@ def _ids_in(module: nn.Module) -> set[int]:
 
 def live_instances(kind: type[T]) -> list[T]:
     """All objects of a class in this process."""
+    gc.unfreeze()  # litdata calls `gc.freeze`, which hides all objects from this search
     return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
