@@ -48,8 +48,10 @@ def mean(pseudo_gradients: Tensor, weights: Tensor, name: str) -> Tensor:
     return torch.tensordot(weights, pseudo_gradients, 1)
 
 
-def test_two_sites_reach_data_parallel_loss_in_half_the_time() -> None:
-    run = atoll.simulate(TASK, 2, num_scores=4)
+@pytest.mark.parametrize("rate", [2e-2, 8e-2], ids=["a low learning rate", "the best one"])
+def test_two_sites_reach_data_parallel_loss_in_half_the_time(rate: float) -> None:
+    task = replace(TASK, optimizer=lambda model: torch.optim.AdamW(model.parameters(), rate))
+    run = atoll.simulate(task, 2, num_scores=4)
     ours, theirs = run.curve, run.data_parallel
     assert len(ours.scores) == len(theirs.scores) == 5 and ours.scores[0] == theirs.scores[0]
     assert ours.scores[0] - ours.score > 0.95 * (ours.scores[0] - theirs.score) > 0.7

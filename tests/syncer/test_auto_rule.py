@@ -44,10 +44,10 @@ def test_two_sites_whose_rate_is_scaled_have_no_momentum(
 
 
 @pytest.mark.parametrize("num_sites", [1, 2])
-def test_new_model_at_two_sites_has_no_momentum(num_sites: int) -> None:
+def test_new_model_at_two_sites_has_less_momentum(num_sites: int) -> None:
     settings = settings_from(RUN | {"protocol": {"M": num_sites}})
     merging = choose_merging(settings, layout_of(10**6), (), NEW_MODEL)
-    assert (merging.settings.rule, merging.settings.outer) == ("lifted", OuterSettings(1, 0))
+    assert (merging.settings.rule, merging.settings.outer) == ("lifted", OuterSettings(1, 0.3))
 
 
 def test_new_model_with_several_optimizers_gets_the_mean() -> None:

@@ -117,6 +117,7 @@ class Player:
             own,
             round(fmean(versions)),
             row.own_rate_factor,
+            [*map(float, (folder / "probe.rates").read_text().split())],
         )
 
     def _folder(self, name: str) -> Path:

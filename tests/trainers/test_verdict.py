@@ -49,6 +49,14 @@ def test_run_gets_its_verdict(together: Together, verdict: str) -> None:
     assert judge(ALONE, together)[0] == verdict
 
 
+def test_schedule_may_follow_the_steps_of_all_sites_if_one_is_late() -> None:
+    early = Process("ann", ROWS[:50], FALLING[:30] + FALLING[30:70:2])
+    late = Process("bob", ROWS[50:], FALLING[31:70:2] + FALLING[70:])
+    run = replace(GOOD, received=Received([early, late]))
+    assert judge(ALONE, replace(run, run_rates=FALLING)) == ("works", None)
+    assert judge(ALONE, replace(run, run_rates=2 * FALLING[::2]))[0] == "silently wrong"
+
+
 def test_sites_with_the_same_order_are_found_although_many_epochs_cover_all_rows() -> None:
     alone = replace(ALONE, received=Received([Process("alone", 4 * ROWS, FALLING)]))
     assert judge(alone, run_on(2 * ROWS, 2 * ROWS)) == ("silently wrong", "samples are missed")

@@ -61,6 +61,8 @@ class Together:
     num_rounds: int = 0
     own_rate_factor: float = 1.0
     """The factor by which the script itself has scaled its learning rate."""
+    run_rates: list[float] = field(default_factory=list)
+    """The learning rates of all sites' steps, in the order of time."""
 
 
 def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
@@ -85,7 +87,10 @@ def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
     # A site that came late has only seen the schedule's end.
     least_steps = LEAST_SHARE * max(len(process.rates) for process in processes)
     curves = [process.rates for process in processes if len(process.rates) >= least_steps]
-    if max(schedule_gap(reference, rates) for rates in curves) > SCHEDULE_GAP:
+    # A plain loop's schedule follows its own steps, and a trainer's follows those of all sites.
+    own_gap = max(schedule_gap(reference, rates) for rates in curves)
+    run_gap = schedule_gap(reference, together.run_rates) if together.run_rates else own_gap
+    if min(own_gap, run_gap) > SCHEDULE_GAP:
         return "silently wrong", "the learning rate follows another schedule"
     return "works", None
 

@@ -32,8 +32,8 @@ OUTER_MOMENTUM = 0.3
 """The momentum of the syncer's outer optimizer in a fine-tune."""
 MOST_SITES_WITHOUT_MOMENTUM = 2
 """Momentum enlarges every merge, even if the learning rate is already as high as the model
-tolerates. Two sites can do without: a fine-tune's learning rate only has to be multiplied by 2 at
-most, and a new model's merges are lifted (docs/decisions/recipe.md)."""
+tolerates. Two sites can do without, because their learning rate only has to be multiplied by 2 at
+most (docs/decisions/recipe.md)."""
 HIGHEST_BETA2 = 0.995
 """In bf16, a slower decay of Adam's state would be rounded away."""
 

@@ -10,7 +10,14 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import asdict, replace
 
-from atoll.core.scaling import FINE_TUNE, NEW_GAME, NOT_NEW, outer_momentum
+from atoll.core.scaling import (
+    FINE_TUNE,
+    MOST_SITES_WITHOUT_MOMENTUM,
+    NEW_GAME,
+    NOT_NEW,
+    OUTER_MOMENTUM,
+    outer_momentum,
+)
 from atoll.syncer.settings import SyncerSettings, with_outer_optimizer
 from atoll.tensors import Layout
 from atoll.tensors.settings import Merging, Rule, Start
@@ -26,7 +33,7 @@ def choose_merging(
     the kind of training that the first trusted site reported. These kinds matter here:
 
         `NEW_GAME`    a new model with several optimizers: it gets the mean
-        `FINE_TUNE`   like a new model, it has no outer momentum with one or two learners
+        `FINE_TUNE`   as for a new model, the outer momentum depends on the number of learners
         `NOT_NEW`     (several kinds) the model is pretrained, however its weights look
     """
     training = settings.run.training_before or training  # a continued run keeps its kind
@@ -51,9 +58,11 @@ def choose_merging(
     # Keep the outer optimizer's values that the user has set. The rest follow from the rule.
     values = asdict(settings.merge.outer)
     given = {name: value for name, value in values.items() if name not in settings.auto_keys}
-    is_fine_tune = training == FINE_TUNE and not is_new
-    if (is_fine_tune or rule == "lifted") and not outer_momentum(settings.protocol.M):
-        given.setdefault("momentum", 0.0)
+    if training == FINE_TUNE and not is_new:
+        given.setdefault("momentum", outer_momentum(settings.protocol.M))
+    elif rule == "lifted" and settings.protocol.M <= MOST_SITES_WITHOUT_MOMENTUM:
+        # The usual 0.5 overshoots at the best learning rate, and 0 is too slow at a low one.
+        given.setdefault("momentum", OUTER_MOMENTUM)
     merge = with_outer_optimizer(replace(settings.merge, rule=rule), given, settings.protocol)
     return Merging(merge, f"{reason} ({evidence})", is_new)
 

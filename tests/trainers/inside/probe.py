@@ -9,6 +9,8 @@ lines to `$PROBE_FOLDER/SITE.PID`:
     ["loaded", "9f3a...", 17]         a loader made that picture from sample 17 of its dataset
     ["rate", 0.001]                   an optimizer took a step
 
+`$PROBE_FOLDER.rates` has the learning rates of all processes, in the order of their steps.
+
 A tiny model's steps would outrun any merge, so a step takes at least `$PROBE_STEP_S` seconds.
 The site `$PROBE_LATE_SITE` starts late. The other site is killed once, after `$PROBE_KILL_STEP`.
 """
@@ -121,7 +123,10 @@ def watch_steps() -> None:
     def before_step(optimizer: Any, *_: object) -> None:
         nonlocal next_step_s, num_steps
         if optimizer.param_groups and "lr" in optimizer.param_groups[0]:
-            write([["rate", min(float(group["lr"]) for group in optimizer.param_groups)]])
+            rate = min(float(group["lr"]) for group in optimizer.param_groups)
+            write([["rate", rate]])
+            with Path(os.environ[FOLDER]).with_suffix(".rates").open("a") as file:
+                file.write(f"{rate}\n")
             time.sleep(max(0.0, next_step_s - time.monotonic()))
             next_step_s = time.monotonic() + float(os.environ.get(STEP_S, 0))
             num_steps += 1
