@@ -105,6 +105,12 @@ def at_two_sites(rate: float, seed: int, has_rule: bool) -> Result:
         return result_of(Encoder().at(rate, 96), [SITE] * 2, seed=seed)
 
 
+def new_at_two_sites(seed: int, has_rule: bool) -> Result:
+    """The typical case of `recipe/study.py`. Without the rule, it has the usual momentum."""
+    settings = {} if has_rule else {"outer": {"momentum": 0.5}}
+    return result_of(Decoder(peak_rate=2.8e-3).task(), [SITE] * 2, seed=seed, settings=settings)
+
+
 RULES: dict[str, Callable[[int, bool], Result]] = {
     "long work is scaled down": with_syncer_away,
     "long work is scaled down, with a momentum of 0.9": partial(
@@ -117,6 +123,7 @@ RULES: dict[str, Callable[[int, bool], Result]] = {
     "beta2 is raised": pre_trained,
     "two sites have no momentum, at the best rate": partial(at_two_sites, 4e-4),
     "two sites have no momentum, at a quarter of that rate": partial(at_two_sites, 1e-4),
+    "a new model at two sites has less momentum": new_at_two_sites,
 }
 
 
