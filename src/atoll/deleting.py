@@ -99,7 +99,7 @@ IN_RUN_FOLDER = (
     _with_drafts(r"page\.html|published\.jsonl"),
     # up/: the records of `atoll up`, and in up/here/ the parts that run on this machine
     "up/" + _with_drafts(r"places\.json|left-off\.json|experiment\.json|relay\.json|relay\.lock"),
-    "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json"),
+    "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json|ssh-options\.json"),
     r"up/claims/[0-9a-f]{64}(\.wrote)?",
     r"up/folders/[^/]+/[^/]+\.folder",
     *_below("up/here/[^/]+", IN_PART),

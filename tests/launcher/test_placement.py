@@ -51,7 +51,7 @@ class World:
         tables = {"launch": {"command": "train", "at": at}, "syncer": {"on": syncer}}
         file = sites_in({"site": sites, **tables}, "reef")
         survey.poll_named_and_earlier(file)
-        on, why_lost = place_syncer(survey, file)
+        on, why_lost, _ = place_syncer(survey, file)
         survey.save_parts([PartAt("syncer", on), *map(PartAt, names, places)])
         return names, on, bool(why_lost)
 

@@ -66,6 +66,9 @@ SitePlaces = Annotated[
     list[str] | None,
     typer.Option("--site", metavar="PLACE", help="Where to find the run if its folder is lost."),
 ]
+AcceptsHostKeys = Annotated[
+    bool, typer.Option("--accept-host-keys", help="Trust new SSH host keys without asking.")
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
 JsonLines = Annotated[bool, typer.Option("--json", help="Print JSON lines, then the report.")]
 OpensDashboard = Annotated[

@@ -19,7 +19,8 @@ from typing import Annotated, Any
 
 import typer
 
-from atoll.cli.output import JsonLines, OpensDashboard, RunDir, WaitsForOptimizer
+from atoll.cli.host_keys import confirm_host_keys
+from atoll.cli.output import AcceptsHostKeys, JsonLines, OpensDashboard, RunDir, WaitsForOptimizer
 from atoll.cli.up_earlier_run import choice_in_options, continue_or_start
 from atoll.cli.up_launch import launch_and_show
 from atoll.cli.up_run_file import (
@@ -34,6 +35,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.lookup import folder_named
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
+from atoll.launcher.config.ssh_command import read_place, ssh_options_in
 from atoll.launcher.request import LaunchRequest
 
 
@@ -48,8 +50,8 @@ def up(
             "--site",
             metavar="PLACE",
             help="here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
-            "ray://HEAD or sky://CLOUD. Repeat it for each site. Arguments after the place are "
-            "added to that site's command, such as a smaller batch size: --site 'PLACE ARGS'.",
+            "ray://HEAD or sky://CLOUD, or a command such as 'ssh -p 2222 me@box -i key'. Repeat "
+            "it for each site. Arguments after the place are added to that site's command, such as a smaller batch size: --site 'PLACE ARGS'.",
         ),
     ] = None,
     name: Annotated[str, typer.Option(help="The run's name. Default: this folder's name.")] = "",
@@ -107,11 +109,17 @@ def up(
     ] = False,
     continues: Annotated[
         bool,
+        typer.Option("--continue", help="Keep training the run's model after an edit or `down`."),
+    ] = False,
+    rescues: Annotated[
+        bool,
         typer.Option(
-            "--continue",
-            help="Keep training the run's model: after an edit or `down`, or from a site's copy.",
+            "--rescue",
+            help="If the syncer's machine or disk is gone, give it up, and go on from a site's "
+            "copy of the model.",
         ),
     ] = False,
+    accepts_host_keys: AcceptsHostKeys = False,
     is_new: Annotated[
         bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start over.")
     ] = False,
@@ -158,7 +166,11 @@ def up(
             "launch": without_unset(launch_options | {"command": shlex.join(words)}),
         }
         folder = RunFolder(directory) if directory else folder_named(name)
-        text = run_file_text(tables, sites, gpus, name, folder)
+        written = [read_place(site) for site in sites]
+        folder = replace(folder, ssh_options=ssh_options_in(written))
+        if not only_print:
+            confirm_host_keys([each.place for each in written], name, folder, accepts_host_keys)
+        text = run_file_text(tables, written, gpus, name, folder)
         source = RunSource(file=sites_in(tomllib.loads(text)), text=text, path=None, folder=folder)
     elif sites or not words or len(words) > 1:
         raise SettingsError(
@@ -168,6 +180,9 @@ def up(
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
     else:  # the only word names a run file, or an existing run
         source = read_run_file(words[0], directory, continues)
+        if not only_print:
+            file = source.file
+            confirm_host_keys(file.places, file.name, source.folder, accepts_host_keys)
 
     if only_print:
         rendered = LaunchRequest(source.file, source.folder).render()
@@ -176,4 +191,5 @@ def up(
         print(rendered)
         return
     request = continue_or_start(source, stated_choice, as_json)
-    launch_and_show(replace(request, detaches=detach, reinvited=reinvited or ()), as_json, opens)
+    request = replace(request, detaches=detach, may_lose_log=rescues, reinvited=reinvited or ())
+    launch_and_show(request, as_json, opens)

@@ -79,9 +79,6 @@ def continue_or_start(source: RunSource, stated: EarlierRunChoice, as_json: bool
         folder,
         source.text,
         experiment=experiment,
-        # If the syncer's state (its log) is lost, --continue agrees to go on from a site's copy of
-        # the model. Answering "continue" about a changed experiment doesn't agree to that.
-        may_lose_log=stated is EarlierRunChoice.CONTINUE,
         repeat=_how_to_repeat(stated),
     )
     # Look again, as the run may just have been taken down. Its IDs count here, not its invite: a

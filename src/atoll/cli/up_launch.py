@@ -75,7 +75,7 @@ def _confirm_rescue(error: LogLostError) -> None:
     if can_prompt() and typer.confirm(f"{error}. Go on?", err=True):
         return
     raise SettingsError(
-        f"{error}. To do so, add --continue. If you can bring the syncer's machine "
+        f"{error}. To do so, add --rescue. If you can bring the syncer's machine "
         "or disk back, do that instead"
     ) from error
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.lookup import file_of_run, folder_named
 from atoll.launcher.config.run_folder import RunFolder, run_file_name
 from atoll.launcher.config.sites import SitesFile, read_sites
+from atoll.launcher.config.ssh_command import PlaceText
 from atoll.launcher.engines import kind_of
 from atoll.launcher.outputs import numbered_paths
 from atoll.launcher.placement import PlaceSurvey
@@ -63,18 +64,18 @@ def job_table(corrections: list[str]) -> dict[str, int | str]:
 
 
 def run_file_text(
-    tables: dict[str, Any], sites: list[str], gpus: str, run_name: str, folder: RunFolder
+    tables: dict[str, Any], sites: list[PlaceText], gpus: str, run_name: str, folder: RunFolder
 ) -> str:
     """A run file with these TOML tables, and a [[site]] table for each `--site 'PLACE ARGS'`."""
     text = tomli_w.dumps(without_unset(tables))
-    split_sites = (site.strip().partition(" ") for site in sites)
-    places_and_args = [(place, args.strip()) for place, _, args in split_sites]
+    places_and_args = [(each.place, each.args) for each in sites]
     for place, _ in places_and_args:
         kind_of(place)  # raises for a misspelled place, before a site's name is derived from it
     with closing(Places(run_name, folder)) as places:
         names = names_for(PlaceSurvey(places, folder), places_and_args)
-    for name, (place, args) in zip(names, places_and_args, strict=True):
-        table = without_unset({"name": name, "on": place, "args": args, "gpus": gpus})
+    for name, each in zip(names, sites, strict=True):
+        on = each.without_args
+        table = without_unset({"name": name, "on": on, "args": each.args, "gpus": gpus})
         text += f"\n[[site]]\n{tomli_w.dumps(table)}"
     return text
 
@@ -91,7 +92,7 @@ def read_run_file(run: str, directory: Path | None, continues: bool) -> RunSourc
     path = path or Path(run)  # if there is no such file, reading it raises the error
     file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
     folder = RunFolder(directory) if directory else (_folder_of(path) or folder_named(file.name))
-    return RunSource(file, text, path, folder)
+    return RunSource(file, text, path, replace(folder, ssh_options=file.ssh_options))
 
 
 def _fetched_run_file(name: str) -> Path | None:

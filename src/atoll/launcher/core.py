@@ -41,7 +41,7 @@ from atoll.launcher.actions import Action, Fail, Observation, PartAction, Show
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import USE_BUCKET
 from atoll.launcher.following import Following
-from atoll.launcher.health import STALE_S, with_restarts_noted, with_unknown_health
+from atoll.launcher.health import STALE_S, why_waiting, with_restarts_noted, with_unknown_health
 from atoll.launcher.known_run import NOT_THERE, KnownRun
 from atoll.launcher.notices import Notices
 from atoll.launcher.timeouts import ANSWER_S, START_S
@@ -173,7 +173,7 @@ class LaunchCore:
         are_missing_starting = bool(missing) and missing.issubset(self.awaited_sites)
         have_loops_ended = {*known.sites} <= {*status.get("finished", ())}
         if are_missing_starting:
-            status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
+            status["health"]["why"] = why_waiting(missing, known.states)
         elif have_loops_ended and status["phase"] == TRAINING:
             status["health"] |= {"state": ENDING, "why": LOOPS_ENDED}
         known.note_status(status or known.status)  # an empty status doesn't replace a known one

@@ -13,7 +13,7 @@ has the parts whose machines have answered. `repeat` is the phrase that tells th
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from atoll.common.observe.account import account_in
 from atoll.common.observe.status import HealthStatus, Status, worded_for
@@ -56,7 +56,7 @@ def with_restarts_noted(status: Status, states: Mapping[str, PartState], repeat:
     """Return a current status with its advice worded for users of `atoll up`.
 
     If the only problem is missing sites that are all queued or starting, the advice is replaced by
-    "waiting for SITE to start".
+    the result of `why_waiting`.
     """
     if "health" not in status:
         return status
@@ -64,8 +64,21 @@ def with_restarts_noted(status: Status, states: Mapping[str, PartState], repeat:
     missing, why = status.get("missing", []), status["health"]["why"]
     is_only_problem = {*status.get("troubles", ())} <= {*missing} and not status.get("trouble")
     if missing and is_only_problem and all(_is_starting(states.get(name)) for name in missing):
-        why = f"waiting for {enumerated(sorted(missing))} to start"
+        why = why_waiting(missing, states)
     return status | {"health": status["health"] | {"why": why}}
+
+
+def why_waiting(names: Collection[str], states: Mapping[str, PartState]) -> str:
+    """Describe sites that are starting: with their latest error, if they have crashed."""
+    errors = {name: states[name].node.last_error for name in sorted(names) if name in states}
+    lines = [
+        f"{name} has crashed, and is started again: {printable(error)}"
+        for name, error in errors.items()
+        if error
+    ]
+    if others := [name for name in sorted(names) if not errors.get(name)]:
+        lines.append(f"waiting for {enumerated(others)} to start")
+    return "\n".join(lines)
 
 
 def _is_starting(state: PartState | None) -> bool:

@@ -112,9 +112,14 @@ class PlaceSurvey:
         in_parallel(poll_one, [place for place in dict.fromkeys(places) if place not in polled])
 
     def poll_named_and_earlier(self, file: SitesFile) -> None:
-        """Poll the run file's places, and those where the run may still have parts."""
+        """Poll the run file's places, and those where the run may still have parts.
+
+        A place that fails gets a second try, because the run may be changed to do without it.
+        """
         earlier = [part.on for part in self.left_off if not part.is_removed]
         self.poll_once([*self.named_in(file), *(place for _, place in self.recorded), *earlier])
+        failed, self.unreachable = self.unreachable, {}
+        self.poll_once(failed)
 
     def add_answers(self, found: dict[str, dict[str, PartState]]) -> None:
         """Take over the answers of places that were polled elsewhere: their parts' states."""
@@ -151,7 +156,7 @@ class PlaceSurvey:
 
     def named_in(self, file: SitesFile) -> list[str]:
         """The places in a run file, and for each the place where a syncer beside it would run."""
-        places = [table.on for table in (file.syncer, *file.sites) if table.on]
+        places = file.places
         return [*dict.fromkeys([*places, *(self.engines[place].syncer_on for place in places)])]
 
     # ------------------------------------------------------------ what is left off

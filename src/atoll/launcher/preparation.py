@@ -19,6 +19,7 @@ this machine, and has the run's keys and settings. The *working folder* has the 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from functools import cached_property, partial
 from pathlib import Path
@@ -29,6 +30,7 @@ from atoll.common.protocol.site import MARKS
 from atoll.launcher.collected_errors import Announcer, CollectedErrors
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.engines.host_keys import identity_files
 from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
@@ -42,6 +44,8 @@ from atoll.launcher.site_routes import SiteRoutes
 from atoll.launcher.syncer_place import place_syncer
 from atoll.launcher.working_folder import pack_working_folder
 from atoll.syncer.settings import SyncerSettings
+
+USUAL_TOKENS = ("HF_TOKEN", "WANDB_API_KEY")
 
 
 class Preparation:
@@ -95,7 +99,7 @@ class Preparation:
         request.check_folder()  # it has to be free, or hold the run that this command resumes
         yield "checking the sites"
         self._survey.poll_named_and_earlier(request.file)
-        syncer_place, why_log_is_lost = place_syncer(self._survey, request.file)
+        syncer_place, why_log_is_lost, why_not_first = place_syncer(self._survey, request.file)
         settings = self._build_parts(syncer_place)
         self._check_places_and_drop_failed()
         # If only a site's place has failed, a new run goes on to install on the other machines,
@@ -113,6 +117,8 @@ class Preparation:
             self._check_places_and_drop_failed()
             self._errors.raise_if_any()
         self._announce_surprises(syncer_place)
+        if why_not_first:
+            self._say(SYNCER, f"goes to {syncer_place}, because {why_not_first}")
         self._write_folder_and_add_keys(settings)
 
     def _rescue_run(self) -> None:
@@ -187,6 +193,7 @@ class Preparation:
         syncer runs.
         """
         self._announce_rewritten_command()
+        self._announce_withheld_tokens()
         if self._errors.errors:
             names = ", ".join(error.names for error in self._errors.errors)
             self._say(names, "can't start. The other machines are checked too, before we say why")
@@ -197,6 +204,16 @@ class Preparation:
         elif self._is_left_off(syncer_place):
             why = "which has the run's model: keep that machine"
             self._say(SYNCER, f"stays on {syncer_place}, {why}")
+
+    def _announce_withheld_tokens(self) -> None:
+        """Point out the tokens that a trainer would find here, but won't find at remote sites."""
+        parts = self._known.parts.values()
+        remote = [part for part in parts if part.table.on != HERE and not part.is_syncer]
+        for name in USUAL_TOKENS:
+            is_missing = any(name not in {*part.secrets, *part.table.env} for part in remote)
+            if os.environ.get(name) and is_missing:
+                fix = f"add --secret {name}, or list it in [launch] secrets"
+                self._say("run", f"doesn't pass {name} on. If the sites need it, {fix}")
 
     def _announce_rewritten_command(self) -> None:
         """Show a command in which placeholders, such as `{batch:8}`, have been filled in."""
@@ -241,7 +258,11 @@ class Preparation:
         """Pack the working folder, and tell the user which `.env` files are left out."""
         tables = [part.table for part in self._known.parts.values()]
         commands = " ".join(f"{table.setup} {table.command}" for table in tables)
-        work = pack_working_folder(Path.cwd(), commands)
+        logins = (
+            args for place in self._used_places() for args in self._places[place].ssh_destinations
+        )
+        private_keys = {key for args in logins for key in identity_files(args)}
+        work = pack_working_folder(Path.cwd(), commands, private_keys)
         for path in work.withheld:
             fix = "pass on its values with --secret, or name it in --setup"
             self._say("run", f"keeps {path} here: {fix}")

@@ -237,6 +237,7 @@ class LaunchRequest:
         if has_tls:  # an existing run may have been local so far, or had another address
             self._enable_tls(addresses)
         folder.places_file.parent.mkdir(exist_ok=True)
+        folder.save_ssh_options()
         delete_file(folder.fetched_flag)  # the run will have a newer model than `down` fetched
         if self.earlier_model is not None:
             self._record_earlier_model(self.earlier_model)

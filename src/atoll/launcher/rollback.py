@@ -7,7 +7,7 @@ The *parts* (the syncer and the sites) that this command has started are always 
     continues an earlier model                               kept, so that its model isn't lost
     may have merged updates, and the syncer didn't stop it   kept, for the same reason
     has a part that couldn't be stopped                      kept, so that `atoll down` finds it
-    is new, and none of these                                removed, except for the parts' logs
+    is new, and none of these                                removed, except for logs and packages
 """
 
 from __future__ import annotations
@@ -117,7 +117,14 @@ class Rollback:
         self._places[part.table.on].stop(part.name)
 
     def _remove(self, part: Part) -> None:
-        for sentence in remove_part(self._places[part.table.on], part.name):
+        engine = self._places[part.table.on]
+        state = engine.states().get(part.name)
+        if state is not None and state.is_of_other_run(self._folder.run_ids):
+            return  # another `atoll up` has claimed that folder first
+        if folder := engine.keep_packages(part.name):
+            what = f"keeps its installed packages for the next try, in {folder} on {engine.on}"
+            self._say(part.name, what)
+        for sentence in remove_part(engine, part.name):
             self._say(part.name, sentence)
 
     def _keep_logs(self, parts: list[Part]) -> None:

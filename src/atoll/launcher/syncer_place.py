@@ -24,7 +24,7 @@ from typing import NamedTuple
 from atoll.common.store.log.reader import LOG, has_begun
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import HERE, SYNCER, SitesFile
+from atoll.launcher.config.sites import HERE, SYNCER, SitesFile, SiteTable
 from atoll.launcher.engines import Engine
 from atoll.launcher.node.part import syncers_store
 from atoll.launcher.parts import syncer_candidates
@@ -38,6 +38,8 @@ class Placement(NamedTuple):
     place: str
     why_lost: str = ""
     """Why the run's log is unavailable, so that the run needs a rescue; empty if it is fine."""
+    why_not_first: str = ""
+    """If Atoll has just chosen another place than the first site's, the reason."""
 
 
 def place_syncer(survey: PlaceSurvey, file: SitesFile) -> Placement:
@@ -50,13 +52,13 @@ def place_syncer(survey: PlaceSurvey, file: SitesFile) -> Placement:
     chosen = file.syncer.on  # empty if the user leaves the choice to Atoll
     has_store = bool(file.launch.at)
     if has_store:  # the log is in a bucket or shared folder, so the syncer can run anywhere
-        return Placement(_free_choice(survey, file, _previous_place(survey)))
+        return _free_choice(survey, file, _previous_place(survey))
     log_place = _place_of_log(survey, named)
     if log_place is None:
-        return Placement(chosen or _best_host(survey, file))
+        return _free_choice(survey, file, previous="")
     why_lost = _why_log_is_lost(survey, log_place, named)
     if why_lost:  # nothing ties the syncer to that place any more
-        return Placement(_free_choice(survey, file, log_place), why_lost)
+        return _free_choice(survey, file, log_place)._replace(why_lost=why_lost)
     if chosen not in ("", log_place):
         raise SettingsError(
             f"the run's log is on {log_place}, so the syncer can't move: restore [syncer] on"
@@ -70,13 +72,13 @@ def _previous_place(survey: PlaceSurvey) -> str:
     return place_by_name.get(SYNCER, "")
 
 
-def _free_choice(survey: PlaceSurvey, file: SitesFile, previous: str) -> str:
+def _free_choice(survey: PlaceSurvey, file: SitesFile, previous: str) -> Placement:
     """The place for a syncer that may run anywhere: the user's choice, or else its previous
     place if that is still named, or else the best one.
     """
     if file.syncer.on:
-        return file.syncer.on
-    return previous if previous in survey.named_in(file) else _best_host(survey, file)
+        return Placement(file.syncer.on)
+    return Placement(previous) if previous in survey.named_in(file) else _best_host(survey, file)
 
 
 def _place_of_log(survey: PlaceSurvey, named: list[str]) -> str | None:
@@ -113,31 +115,57 @@ def _why_log_is_lost(survey: PlaceSurvey, place: str, named: list[str]) -> str:
     return ""
 
 
-def _best_host(survey: PlaceSurvey, file: SitesFile) -> str:
+def _best_host(survey: PlaceSurvey, file: SitesFile) -> Placement:
     """The best place for a new syncer. Of SSH machines, the first that most sites reach."""
     candidates = syncer_candidates(file, survey.engines)
     # `syncer_on` is where a syncer beside a site runs, such as the login node of a Slurm cluster.
     hosts = [survey.engines[site.on].syncer_on for site in candidates]
     answering = [place for place in dict.fromkeys(hosts) if place in survey.answered]
     if not answering:  # the caller will report this place's error
-        return hosts[0]
+        return Placement(hosts[0])
+    best = answering[0]
     with_ssh = [place for place in answering if survey.engines[place].takes_tunnels]
+    cut_off: dict[str, list[str]] = {}
     has_store = bool(file.launch.at)
-    if has_store or len(with_ssh) < 2:  # no site connects to the syncer, or there is no choice
-        return answering[0]
-    return _reached_by_most_sites(survey, file, with_ssh)
+    if len(with_ssh) > 1 and not has_store:  # with a store, no site connects to the syncer
+        cut_off = _sites_cut_off_from(survey, file, with_ssh)
+        best = min(cut_off, key=lambda place: len(cut_off[place]))
+    return Placement(best, why_not_first=_why_not_first(survey, file.sites[0], best, cut_off))
 
 
-def _reached_by_most_sites(survey: PlaceSurvey, file: SitesFile, with_ssh: list[str]) -> str:
-    """The first of these SSH machines that the most sites can connect to."""
-    site_places = {site.on for site in file.sites}
+def _sites_cut_off_from(
+    survey: PlaceSurvey, file: SitesFile, with_ssh: list[str]
+) -> dict[str, list[str]]:
+    """For each of these SSH machines, the sites' places that can't connect to it. The search ends
+    with the first machine that all can reach.
+    """
+    site_places = dict.fromkeys(site.on for site in file.sites)
     sites = [survey.engines[place] for place in site_places if place in survey.answered]
-    num_reached: dict[str, int] = {}  # for each place, how many sites' places reach it
+    cut_off = {}
     for place in with_ssh:
-        num_reached[place] = sum(in_parallel(survey.engines[place].is_reached_by, sites))
-        if num_reached[place] == len(sites):
-            break  # no later place can do better
-    return max(num_reached, key=num_reached.__getitem__)
+        are_reached = in_parallel(survey.engines[place].is_reached_by, sites)
+        cut_off[place] = [site.on for site, ok in zip(sites, are_reached, strict=True) if not ok]
+        if not cut_off[place]:
+            break
+    return cut_off
+
+
+def _why_not_first(
+    survey: PlaceSurvey, first_site: SiteTable, chosen: str, cut_off: dict[str, list[str]]
+) -> str:
+    """Why the syncer goes to `chosen`, and not beside the first site; empty if it does."""
+    first = survey.engines[first_site.on].syncer_on
+    if first == chosen:
+        return ""
+    if first not in survey.answered:
+        return f"{first} doesn't answer"
+    if first in cut_off:
+        return f"{', '.join(cut_off[first])} can't reach {first}"
+    if first_site.spot:
+        return f"{first} is a spot machine"
+    if first == HERE:
+        return "this machine may be switched off"
+    return f"sites elsewhere can't reach {first} through SSH"
 
 
 def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:

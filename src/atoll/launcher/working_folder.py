@@ -3,8 +3,8 @@
 The archive has all files that Git doesn't ignore. Outside a repository, `.gitignore` files are
 applied in the same way. There are two exceptions:
 
-* Python environments, invites and Atoll's run folders are never uploaded. They are large, or
-  contain a run's keys.
+* Python environments, invites, Atoll's run folders and the user's SSH keys are never uploaded. They
+  are large, or secret.
 * `.env` files and folders that `atoll down` has fetched are only uploaded if a training or setup
   command names them.
 """
@@ -46,10 +46,13 @@ class PackedFolder(NamedTuple):
     """The `.env` files that were left out, so that the user can be told."""
 
 
-def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
+def pack_working_folder(
+    folder: Path, commands: str = "", private: Collection[Path] = ()
+) -> PackedFolder:
     """Pack `folder` for uploading. Raises SettingsError if it is too large.
 
     `commands` is the text of all training and setup commands, which is searched for file names.
+    The files in `private` are never uploaded.
     """
     ignored = _ignored_in(folder)
     named = {Path(word) for word in re.findall(r"[\w./-]+", commands)}
@@ -62,7 +65,7 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
                 withheld.append(path)
         else:
             is_uploaded = folder / path not in ignored
-        if is_uploaded:
+        if is_uploaded and (folder / path).resolve() not in private:
             sizes[path] = (folder / path).lstat().st_size
     if sum(sizes.values()) > MAX_BYTES:
         raise SettingsError(

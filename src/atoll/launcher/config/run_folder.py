@@ -29,10 +29,11 @@ A run's folder goes through these calls:
 from __future__ import annotations
 
 import fcntl
+import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.common.protocol import AccessError
@@ -72,6 +73,8 @@ class RunFolder:
     """The paths in a run folder, which may not exist yet."""
 
     root: Path
+    ssh_options: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False)
+    """The SSH options of the current command, by login. They override the saved ones."""
 
     # ------------------------------------------------------------ paths of settings and keys
 
@@ -166,6 +169,23 @@ class RunFolder:
     def fetched_flag(self) -> Path:
         """A file that exists once `atoll down` has fetched the model, so the syncer may be gone."""
         return self.root / "up" / "was-fetched"
+
+    # ------------------------------------------------------------ the user's SSH options
+
+    def ssh_options_for(self, login: str) -> Sequence[str]:
+        """The options that the user has given for a login such as "me@box:22", now or earlier."""
+        return self.all_ssh_options().get(login, ())
+
+    def all_ssh_options(self) -> dict[str, Sequence[str]]:
+        """The saved and the current SSH options, by login."""
+        path = self.root / "up" / "ssh-options.json"
+        saved = json.loads(path.read_bytes()) if path.exists() else {}
+        return {**saved, **self.ssh_options}
+
+    def save_ssh_options(self) -> None:
+        """Keep the current SSH options for later commands. They never leave this machine."""
+        if self.ssh_options:
+            write_whole(self.root / "up" / "ssh-options.json", json.dumps(self.all_ssh_options()))
 
     # ------------------------------------------------------------ paths of state, tapes and logs
 

@@ -26,6 +26,7 @@ from msgspec import Meta
 from atoll.core.placeholders import placeholders_in
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_file import SYNCER_TABLES, parse, read_run_file, read_toml, read_with
+from atoll.launcher.config.ssh_command import read_place, ssh_options_in
 from atoll.simulator import prediction_input
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.settings_tables import from_table
@@ -76,7 +77,8 @@ class SiteTable:
     name: str = SYNCER
     """Up to 40 letters and digits, with `-` or `_` between them."""
     on: str = ""
-    """Where to run, such as `"ssh://me@box"`. By default, the syncer runs where a site does."""
+    """Where to run, such as `"ssh://me@box"` or `"ssh -p 2222 me@box -i key"`. By default, the
+    syncer runs where a site does."""
     count: prediction_input.Count = 1
     """How many identical sites to start. The second is called `NAME-2`."""
     nodes: prediction_input.Count = 1
@@ -147,6 +149,13 @@ class SitesFile:
     launch: LaunchTable
     syncer: SiteTable
     sites: tuple[SiteTable, ...]
+    ssh_options: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The options of the places that were written as `ssh` commands, by login."""
+
+    @property
+    def places(self) -> list[str]:
+        """The places that the file names, each once."""
+        return [*dict.fromkeys(table.on for table in (self.syncer, *self.sites) if table.on)]
 
     def syncer_settings(self, M: int = 0, **service: object) -> SyncerSettings:
         """Build the syncer's settings.
@@ -185,7 +194,9 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     for taken in names:
         if names.count(taken) > 1:
             raise SettingsError(f"the name {taken!r} is taken: give each site its own")
-    file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
+    tables = (plain.get(SYNCER, {}), *site_tables)
+    ssh_options = ssh_options_in([read_place(table.get("on", "")) for table in tables])
+    file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites), ssh_options)
     # Build the syncer's settings, only to validate them. `max_cost` is refused without a price,
     # and the real prices aren't known yet, so pass a dummy.
     file.syncer_settings(price_per_hour=1.0)
@@ -258,7 +269,11 @@ def _site_table(
     # Two other keys imply `spot`: `atoll plan`'s `interruptions_per_hour`, and SkyPilot's option.
     is_spot = site.spot or table.get("interruptions_per_hour") or site.options.get("use_spot")
     command = f"{site.command} {site.args}".strip() if site.command else ""
-    return replace(site, command=command, args="", env=launch.env | site.env, spot=bool(is_spot))
+    place, _, args_after_place = read_place(site.on)
+    if args_after_place:
+        raise SettingsError(f"{where}: move {args_after_place!r} from `on` to `args`")
+    env = launch.env | site.env
+    return replace(site, on=place, command=command, args="", env=env, spot=bool(is_spot))
 
 
 def field_names(kind: type) -> set[str]:

@@ -88,6 +88,11 @@ class Engine(ABC):
         self.syncer_on = on
         """Where to run a syncer that accompanies a site here. For Slurm, that is the login node."""
 
+    @property
+    def ssh_destinations(self) -> list[list[str]]:
+        """The arguments of `ssh` for each machine that Atoll logs in to."""
+        return []
+
     @abstractmethod
     def check(self, parts: Sequence[Part]) -> list[Part]:
         """Check that these parts can run here. Returns them, perhaps with GPUs assigned."""
@@ -140,6 +145,12 @@ class Engine(ABC):
     @abstractmethod
     def remove(self, name: str) -> list[Leftover]:
         """Remove what Atoll has made for a stopped part, and return where other files are left."""
+
+    def keep_packages(self, name: str) -> str:
+        """Before `remove`, set aside the packages that were installed for a part, for its next
+        `prepare`. Returns their folder; empty if there are none.
+        """
+        return ""
 
     # ------------------------------------------------------------ hosting the syncer
     # The defaults describe a place whose syncer can only be reached through a bucket or a shared

@@ -31,6 +31,11 @@ class ChosenFolders:
         self._records.mkdir(parents=True, exist_ok=True)
         write_whole(self._records / f"{part_name}.folder", chosen)
 
+    def recorded(self) -> list[str]:
+        """The chosen folders of all parts on this machine, in a fixed order."""
+        records = sorted(self._records.glob("*.folder"))
+        return [record.read_text(encoding="utf-8") for record in records]
+
     def candidates(self, part_name: str, chosen: str) -> list[str]:
         """The part's own folder inside `chosen`, and a fallback in case another run has it."""
         # The scripts resolve relative paths from the home folder.

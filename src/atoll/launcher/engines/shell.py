@@ -54,7 +54,7 @@ class Shell:
             if found is None:
                 raise SettingsError(f"{login!r}: write HOST, USER@HOST or USER@HOST:PORT")
             port = ["-p", found["port"]] if found["port"] else []
-            self.ssh_args = [*port, found["login"]]
+            self.ssh_args = [*folder.ssh_options_for(login), *port, found["login"]]
 
     def run(self, code: str, name: str = "", data: bytes = b"", is_slow: bool = False) -> str:
         """Run Bash code for the part `name`, with `data` as its input, and return its output.
@@ -105,7 +105,9 @@ class Shell:
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
         """Everything to send on standard input: our preamble, the code, a zero byte, the data."""
-        select_part = function_call("folders.sh", "select_part", self._run_name, name)
+        select_part = function_call(
+            "folders.sh", "select_part", self._run_name, name, *self.chosen_folders.recorded()[:1]
+        )
         lines = [
             "echo",  # so that `BEGIN` starts a line, whatever the login scripts have printed
             f"echo {quote(BEGIN)}",
@@ -119,6 +121,9 @@ class Shell:
         if exit_code == SSH_FAILED:
             why, command = last_line(errors), f"`ssh {' '.join(self.ssh_args)}`"
             fix = f"make {command} work without a password or a question"
+            if "Permission denied" in why and "-i" not in self.ssh_args:
+                pasted = " ".join(["ssh", *self.ssh_args, "-i KEY"])
+                fix += f". To name your key, write the place as '{pasted}'"
             if "connect to host" in why:
                 fix = f"check that it is on, and that {command} reaches it"
             raise EngineError(f"can't log in to {self.login} ({why}): {fix}")

@@ -10,6 +10,8 @@ with `$part` as the folder of the part with that name.
 
 from __future__ import annotations
 
+import random
+import time
 from collections.abc import Sequence
 from shlex import join
 
@@ -19,6 +21,7 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover, host_keys_in, leftovers_in
+from atoll.launcher.engines.calls import printable
 from atoll.launcher.engines.chosen_folders import stamp_pattern
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.engines.shell import Shell
@@ -33,6 +36,11 @@ from atoll.launcher.node.tunnel import (
 from atoll.launcher.private_tar import pack_private
 from atoll.launcher.scripts import function_call
 
+SCANS = ("ed25519", "ed25519", "ed25519,ecdsa,rsa")
+"""The key types that each try asks an SSH server for. Each type takes a connection, and by default
+a server drops those beyond ten, so one failed try proves nothing.
+"""
+
 
 class ShellEngine(Engine):
     """Manages the parts' folders at `logins`, such as "me@box". `Engine` documents the methods."""
@@ -45,6 +53,10 @@ class ShellEngine(Engine):
         """A shell on each machine, in the order of the nodes' ranks."""
         self._first_shell = self._shells[0]
         """The shell on the machine with rank 0. A syncer at this place runs there."""
+
+    @property
+    def ssh_destinations(self) -> list[list[str]]:
+        return [shell.ssh_args for shell in self._shells if shell.ssh_args]
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         for shell in self._shells:
@@ -75,11 +87,14 @@ class ShellEngine(Engine):
     def can_reach_ssh_server(self, tunnel: SshTunnel) -> bool:
         # From this place, a private address may lead to a different machine, so compare host keys.
         hosts_and_ports = [word for route in tunnel.routes for word in route]
-        output = self._first_shell.run(
-            function_call("ssh.sh", "scan_host_keys", CONNECT_S, *hosts_and_ports)
-        )
-        has_proxy = output.endswith("proxy\n")  # the scan can't test a route through a proxy
-        return has_proxy or bool(host_keys_in(output) & host_keys_in(tunnel.host_keys))
+        for key_types in SCANS:
+            code = function_call("ssh.sh", "scan_host_keys", key_types, CONNECT_S, *hosts_and_ports)
+            output = self._first_shell.run(code)
+            has_proxy = output.endswith("proxy\n")  # the scan can't test a route through a proxy
+            if has_proxy or host_keys_in(output) & host_keys_in(tunnel.host_keys):
+                return True
+            time.sleep(random.random())  # so that the sites don't all try again at once
+        return False
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:
         remote = [shell for shell in self._shells if shell.ssh_args]  # empty for this machine
@@ -87,11 +102,11 @@ class ShellEngine(Engine):
         return [[*ssh, *shell.ssh_args, heartbeat_command()] for shell in remote]
 
     def copy_command(self, folder: str) -> str:
-        *port_option, login = self._first_shell.ssh_args or [""]  # such as -p 2222 me@box
+        *options, login = self._first_shell.ssh_args or [""]  # such as -p 2222 me@box
         if not login or len(self._shells) > 1:  # the folder is local, or on several machines
             return ""
-        scp_port = ["-P", port_option[1]] if port_option else []
-        return join(["scp", "-r", *scp_port, f"{login}:{folder}", "."])
+        scp_options = ["-P" if word == "-p" else word for word in options]
+        return join(["scp", "-r", *scp_options, f"{login}:{folder}", "."])
 
     def logs(self, name: str, num_lines: int) -> str:
         code = function_call("folders.sh", "print_log", num_lines)
@@ -106,6 +121,11 @@ class ShellEngine(Engine):
         # `REMOTE_NAMES` matches Atoll's own files. The code lists the other files that are left.
         code = function_call("deleting.sh", "delete_part", REMOTE_NAMES)
         return [left for shell in self._shells for left in leftovers_in(shell.read(code, name))]
+
+    def keep_packages(self, name: str) -> str:
+        code = function_call("folders.sh", "set_packages_aside")
+        folders = [shell.run(code, name).strip() for shell in self._shells]
+        return printable(folders[0])
 
     def fetch_syncer_json(self) -> bytes | None:
         return self._first_shell.read(function_call("folders.sh", "print_part_json"), SYNCER)

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from atoll.common.protocol.addresses import Address, is_loopback
@@ -27,6 +26,7 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover, folders_in, host_keys_in, server_in
 from atoll.launcher.engines.calls import EngineError, call
 from atoll.launcher.engines.gpus import Gpus, share_gpus
+from atoll.launcher.engines.host_keys import known_lines, ssh_config_for
 from atoll.launcher.engines.shell_engine import ShellEngine
 from atoll.launcher.node.part import STOP_S, Part, PartState, SshTunnel
 from atoll.launcher.node.tunnel import (
@@ -126,9 +126,7 @@ class Ssh(ShellEngine):
     @cached_property
     def _tunnel(self) -> SshTunnel:
         """How sites can log in to the first machine: the user, the routes and the host keys."""
-        # `ssh -G` prints the user's configuration for this host, with one "KEY VALUE" on each line.
-        lines = call(["ssh", "-T", "-G", *self._first_shell.ssh_args]).stdout.splitlines()
-        config = {key: value for key, _, value in (line.partition(" ") for line in lines)}
+        config = ssh_config_for(self._first_shell.ssh_args)
         # A route is a host and a port. The first is the route that the user's `ssh` takes. The
         # second is the machine's own address, for a site in the same private network.
         routes = dict.fromkeys([(config["hostname"], int(config["port"])), self._server])
@@ -142,20 +140,12 @@ class Ssh(ShellEngine):
 
         This logs in once, so that `ssh` records the key, and then searches the known-hosts files.
         """
-        host, port = config["hostname"], config["port"]
-        # The name under which the known-hosts files list this machine.
-        name = config.get("hostkeyalias") or (host if port == "22" else f"[{host}]:{port}")
         user_files = config.get("userknownhostsfile", "")
         with NamedTemporaryFile() as new_file:
             # ssh adds a new key to the first file in this list. The user's own may be /dev/null.
             option = f"-oUserKnownHostsFile={new_file.name} {user_files}"
             call([*SSH, option, *self._first_shell.ssh_args, "true"])
-            system_files = config.get("globalknownhostsfile", "")
-            files = f"{new_file.name} {user_files} {system_files}".split()
-            searches = (
-                ["ssh-keygen", "-F", name, "-f", str(Path(file).expanduser())] for file in files
-            )
-            return host_keys_in("".join(call(search).stdout for search in searches))
+            return host_keys_in(known_lines(config, new_file.name))
 
     def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
         return Address(LOOPBACK, port) if site.on == self.on else self._tunnel

@@ -32,6 +32,7 @@ from atoll.core.explain import explain
 from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING
 from atoll.deleting import delete_file
+from atoll.launcher.log_excerpts import last_error
 from atoll.launcher.node.attempt import Attempt
 from atoll.launcher.node.endings import LEFT_EARLY, RUN_IS_OVER, ExitReason, after_attempt
 from atoll.launcher.node.program import CommandLine
@@ -46,6 +47,7 @@ MAX_ARGUMENT_LENGTH = 100
 """Longer arguments are left out of `ATOLL_COMMAND`: they can't be numeric options, and environment
 variables have a size limit.
 """
+TAIL_BYTES = 1 << 16
 OVER_ALREADY = problems.ModelNotSaved("the run is over, and its syncer has exited")
 
 log = logging.getLogger("atoll.run")
@@ -142,6 +144,8 @@ class SiteProgram:
         decision = after_attempt(attempt, self.line.start_s, site.audience())
         if decision == LEFT_EARLY and self._is_run_ending():
             return RUN_IS_OVER
+        if isinstance(decision, FailedStart) and decision.has_crashed:
+            return replace(decision, last_line=_last_printed_error() or decision.why)
         return decision
 
     def _record_end_of_run(self, attempt: Attempt) -> None:
@@ -165,6 +169,17 @@ class SiteProgram:
                 return False
             time.sleep(POLL_S)
         return True
+
+
+def _last_printed_error() -> str:
+    """The end of the command's traceback. Empty unless our output goes to a file, on Linux."""
+    log_file = Path("/proc/self/fd/2")
+    with suppress(OSError):
+        if log_file.is_file():
+            with log_file.open("rb") as file:
+                file.seek(max(0, log_file.stat().st_size - TAIL_BYTES))
+                return last_error(file.read().decode(errors="replace"))
+    return ""
 
 
 def trainers_path(env: Mapping[str, str]) -> list[str]:

@@ -56,6 +56,8 @@ class NodeState(msgspec.Struct, frozen=True):
     """"running" means that a site's command has joined the run, or that the syncer answers."""
     why: str = ""
     """Why the syncer is unreachable, or how the command last ended."""
+    last_error: str = ""
+    """The last line that the command printed before it last failed; empty if it didn't crash."""
     has_stepped: bool = False
     """Whether the command has taken a step. The syncer's status may show that much later."""
     has_learner: bool = False

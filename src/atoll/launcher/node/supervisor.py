@@ -66,7 +66,12 @@ class Supervisor:
             return reason
         log.warning("%s; %s in %g s", failure.why, STARTING_AGAIN, restarts.pause_s)
         num_crashes = self._state_file.state.num_crashes + int(failure.has_crashed)
-        self._state_file.update(stage="restarting", why=failure.why, num_crashes=num_crashes)
+        self._state_file.update(
+            stage="restarting",
+            why=failure.why,
+            num_crashes=num_crashes,
+            last_error=failure.last_line,
+        )
         until_s = time.monotonic() + restarts.pause_s
         while not self._stop.has_arrived and time.monotonic() < until_s:
             time.sleep(POLL_S)

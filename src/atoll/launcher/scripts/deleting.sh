@@ -191,7 +191,7 @@ delete_part() {
     if [ -L "$part" ]; then
         rm -f "$part"
     fi
-    rmdir "$run" "$HOME/.atoll" 2>/dev/null || true # other parts or runs may be left
+    rmdir "$run" "${run%/*}" 2>/dev/null || true # other parts or runs may be left
 }
 
 # set_aside_leftovers REAL_FOLDER

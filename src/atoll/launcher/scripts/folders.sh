@@ -5,10 +5,14 @@
 # If the user has chosen a `folder` for a part, ~/.atoll/RUN/PART is a link to a folder in there.
 # A part's file `stamp` begins with its run's ID, which tells apart two runs with the same name.
 
-# select_part RUN_NAME PART_NAME
-# Sets $run and $part, the two folders on which the functions of all libraries work.
+# select_part RUN_NAME PART_NAME [CHOSEN_FOLDER]
+# Sets $run and $part, the two folders on which the functions of all libraries work. If the home
+# folder is read-only, a folder that the user has chosen takes its place.
 select_part() {
     run=$HOME/.atoll/$1
+    if [[ $3 == /* && ! -w $HOME && ! -w $HOME/.atoll ]]; then
+        run=$3/.atoll/$1
+    fi
     part=$run/$2
 }
 
@@ -43,6 +47,7 @@ prepare_part() {
         make_part_folder "$@"
         claim_part_folder "$run_id" "$stamp_pattern"
         chmod 700 "$part"
+        take_packages_back
         tar -xmf - --no-same-owner -C "$part"
         if [ -n "$atoll_digest" ]; then
             unpack_atoll "$atoll_digest"
@@ -80,6 +85,24 @@ claim_part_folder() {
     if ! grep -qE "$2" "$part/stamp"; then
         echo "$part belongs to another run: use another name" >&2
         return 1
+    fi
+}
+
+# After a failed start, moves the packages that pip has installed out of the part's folder, which is
+# about to be deleted. Prints where they are. That folder has no stamp, so it isn't listed as a part.
+set_packages_aside() {
+    local aside
+    aside=$(realpath "$part").packages
+    if compgen -G "$part/atoll-packages/*-*.files" >/dev/null && mkdir "$aside" 2>/dev/null; then
+        mv "$part/atoll-packages" "$aside" && echo "$aside"
+    fi
+}
+
+take_packages_back() {
+    local aside
+    aside=$(realpath "$part").packages
+    if [ -d "$aside/atoll-packages" ] && [ ! -e "$part/atoll-packages" ]; then
+        mv "$aside/atoll-packages" "$part" && rmdir "$aside"
     fi
 }
 

@@ -71,12 +71,13 @@ wait_then_kill_part() {
 # ---------------------------------------------------------------- keys
 
 # authorize_key LINE
-# Adds a line to the user's authorized_keys, unless it is there already.
+# Adds a line to the user's authorized_keys, unless it is there already. If that file is read-only,
+# the sites can't open tunnels, and `atoll up` relays their traffic.
 authorize_key() {
     local line=$1 keys=$HOME/.ssh/authorized_keys
     umask 077
-    mkdir -p "$HOME/.ssh"
-    if grep -qsxF "$line" "$keys"; then
+    mkdir -p "$HOME/.ssh" 2>/dev/null
+    if grep -qsxF "$line" "$keys" || ! touch -a "$keys" 2>/dev/null || [ ! -w "$keys" ]; then
         return 0
     fi
     if [ -n "$(tail -c1 "$keys" 2>/dev/null)" ]; then
@@ -98,14 +99,14 @@ print_host_keys() {
     cat /etc/ssh/ssh_host_*_key.pub 2>/dev/null || true
 }
 
-# scan_host_keys TIMEOUT_S [HOST PORT]...
+# scan_host_keys KEY_TYPES TIMEOUT_S [HOST PORT]...
 # Prints the keys of the SSH servers that answer. The last line ends with "proxy" if this machine
 # has an HTTPS proxy, through which it may reach servers that didn't answer.
 scan_host_keys() {
-    local timeout_s=$1
-    shift
+    local key_types=$1 timeout_s=$2
+    shift 2
     while (($# > 0)); do
-        ssh-keyscan -T "$timeout_s" -p "$2" "$1" &
+        ssh-keyscan -t "$key_types" -T "$timeout_s" -p "$2" "$1" &
         shift 2
     done
     wait
