@@ -154,7 +154,8 @@ test-all: $(EXTRAS_STAMP) setup-oldest
 test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
 	$(call recorded,$(PYTEST_FLAGS)) \
-		$(PYTEST) -m heavy tests/engines tests/scenarios/test_rented_machines.py $(PYTEST_FLAGS)
+		$(PYTEST) -m heavy tests/engines tests/scenarios/test_rented_machines.py \
+		tests/scenarios/test_overnight.py $(PYTEST_FLAGS)
 
 test-trainers: $(EXTRAS_STAMP)
 	@PYTHONPATH=tests:scripts $(call recorded,$(ROWS)) \

@@ -66,6 +66,7 @@ nav:
   - Guide:
       - Start: README.md
       - Start a whole run: docs/up.md
+      - Leave a run overnight: docs/overnight.md
       - Everyday questions: docs/everyday.md
       - What Atoll changes: docs/changes.md
       - Your trainer: docs/trainers.md

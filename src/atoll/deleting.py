@@ -71,10 +71,10 @@ _IN_LEARNER_FOLDERS = (
 )
 IN_PART = (
     # What the launcher uploads.
-    _with_drafts(r"start\.sh|part\.json|secrets\.sh|work\.tgz"),
+    _with_drafts(r"start\.sh|part\.json|secrets\.sh|work\.tgz|run\.json"),
     # How the part is doing (`launcher/engines/here.py`), and notes on its copy of the user's
     # working folder (`deleting.sh`).
-    r"(stamp|ended|lock|pid|state\.json|begun|set-up|copies|copy-notes)",
+    r"(stamp|ended|lock|pid|state\.json|begun|set-up|copies|copy-notes|asked-to-stop)",
     # node-HOST...: each machine's own files, since the machines of a site may share the folder
     r"node-[^/]+\.(new|boot)",
     "node-[^/]+/" + _with_drafts(r"run\.invite|tunnel\.key|tunnel\.hosts"),
@@ -99,7 +99,8 @@ IN_RUN_FOLDER = (
     _with_drafts(r"page\.html|published\.jsonl"),
     # up/: the records of `atoll up`, and in up/here/ the parts that run on this machine
     "up/" + _with_drafts(r"places\.json|left-off\.json|experiment\.json|relay\.json|relay\.lock"),
-    "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json|ssh-options\.json"),
+    "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json"),
+    "up/" + _with_drafts(r"ssh-options\.json|unconfirmed\.json|revision"),
     r"up/claims/[0-9a-f]{64}(\.wrote)?",
     r"up/folders/[^/]+/[^/]+\.folder",
     *_below("up/here/[^/]+", IN_PART),

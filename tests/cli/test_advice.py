@@ -28,7 +28,7 @@ def options() -> Iterator[str]:
 
 @pytest.mark.slow
 def test_messages_name_only_options_that_exist() -> None:
-    known = {*options(), "--head", "--config"}  # of `ray start` and `trl sft`
+    known = {*options(), "--head", "--config", "--python"}  # of ray, trl and uv
     known |= {"--accumulation", "--batch", "--warmup", "--max", "--seed"}  # of a user's script
     for path in SOURCE.rglob("*.py"):
         if path.parent.name == "engines":

@@ -112,7 +112,7 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     shutil.rmtree(boxes / "a/.atoll/reef/a/learners")
     assert command("down", "reef") == 1 and not list(boxes.glob("a/.atoll/reef/syncer/run-*"))
     shutil.rmtree(boxes / "a/.atoll")
-    assert command(*up) == command("up", "--continue", *up[1:]) == 2
+    assert command(*up) == command("up", "--rescue", *up[1:]) == 2
     assert command("down", "reef") == 1, "without a whole copy, nothing may be deleted"
     (boxes / "aside").rename(copy)
 

@@ -39,7 +39,7 @@ BOOT = f"""
     {SSHD} -E "$0/sshd.log" -oUsePAM=no -oStrictModes=no -oPidFile=none
     echo booted; exec bash -c 'while read -r _; do :; done; :'
 """
-NAMES = ("laptop", "a", "b", "c", "d")
+NAMES = ("laptop", "a", "b", "c", "d", "e", "f", "bucket", "laptop2")
 
 
 def address_of(name: str) -> str:
@@ -57,10 +57,24 @@ class Machines:
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
         self._router = self._start("unshare", "--net", "sh", "-c", "echo booted; exec cat")
         self._route("echo 1 >/proc/sys/net/ipv4/ip_forward")
-        self.rent("laptop", has_trainer=False)
-        self.work.mkdir()
-        config = f"IdentityFile {folder}/key\nStrictHostKeyChecking accept-new\nLogLevel ERROR\n"
-        (folder / "laptop/.ssh/config").write_text(config)
+        self.variables: dict[str, str] = {}
+        """What the user has exported."""
+        self.use_laptop("laptop")
+
+    def use_laptop(self, name: str) -> None:
+        """Type the next commands at this laptop. A new one only has the SSH key."""
+        self._laptop, self.work = name, self.folder / name / "reef"
+        if name not in self._running:
+            self.rent(name, has_trainer=False)
+            self.work.mkdir()
+            config = "StrictHostKeyChecking accept-new\nLogLevel ERROR\n"
+            (self.work.parent / ".ssh/config").write_text(
+                f"IdentityFile {self.folder}/key\n{config}"
+            )
+
+    def start_at(self, name: str, *words: str) -> subprocess.Popen[str]:
+        """Start a program that ends with its machine."""
+        return subprocess.Popen(self._inside(name, *words), text=True, stdout=subprocess.PIPE)
 
     def rent(self, name: str, has_trainer: bool = True, has_index: bool = True) -> None:
         home = self.folder / name
@@ -97,9 +111,12 @@ class Machines:
         for way in ("from", "to"):
             self._route(f"ip rule {verb} {way} {address_of(name)} blackhole")
 
-    def keep_apart(self, one: str, other: str) -> None:
+    def keep_apart(self, one: str, other: str, are_apart: bool = True) -> None:
+        verb = "add" if are_apart else "del"
         for source, target in ((one, other), (other, one)):
-            self._route(f"ip rule add from {address_of(source)} to {address_of(target)} blackhole")
+            self._route(
+                f"ip rule {verb} from {address_of(source)} to {address_of(target)} blackhole"
+            )
 
     def vanish(self, name: str) -> None:
         """Take a machine away. Its disk stays where it is, for `boot`."""
@@ -115,7 +132,7 @@ class Machines:
     def start_atoll(self, words: str, **options: Any) -> subprocess.Popen[str]:
         """Type a command at the laptop."""
         print(f"$ atoll {words}")
-        command = self._inside("laptop", sys.executable, "-m", "atoll", *shlex.split(words))
+        command = self._inside(self._laptop, sys.executable, "-m", "atoll", *shlex.split(words))
         pipes = {
             "stdin": subprocess.DEVNULL,
             "stdout": subprocess.PIPE,
@@ -144,7 +161,8 @@ class Machines:
         pid, home = self._running[name].pid, self.folder / name
         first = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0]
         variables = [f"HOME={home}", f"PATH={PATH}", f"PYTHONPATH={ROOT / 'src'}", "COLUMNS=500"]
-        folder = self.work if name == "laptop" and self.work.exists() else home
+        folder = self.work if name == self._laptop and self.work.exists() else home
+        variables += [f"{key}={value}" for key, value in self.variables.items()]
         enter = ["nsenter", "--target", first, "--net", "--mount", "--uts", "--pid"]
         return [*enter, "env", "-i", f"--chdir={folder}", *variables, *words]
 
@@ -167,7 +185,7 @@ def machines(folder: Path, *trainer: str) -> Iterator[Machines]:
         try:
             yield Machines(folder, stack, trainer)
         finally:
-            for log in sorted(folder.glob("*/.atoll/*/*/log")):
+            for log in sorted(folder.glob("*/.atoll/*/*/*log")):
                 print(f"======== {log}\n{log.read_text(errors='replace')[-4000:]}")
 
 
@@ -194,9 +212,7 @@ def _wheels() -> Path:
     """Atoll's dependencies, without torch."""
     folder = ROOT / "build" / "wheels"
     folder.mkdir(parents=True, exist_ok=True)
-    names = [
-        name for name in atoll_copy_for("", False).requirements if not name.startswith("torch")
-    ]
+    names = [name for name in atoll_copy_for("", True).requirements if not name.startswith("torch")]
     with (folder / "names").open("a+") as done:
         fcntl.flock(done, fcntl.LOCK_EX)
         done.seek(0)

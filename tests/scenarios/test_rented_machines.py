@@ -105,8 +105,8 @@ def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab
 
     said = lab.atoll("watch reef --once", 1)
     assert re.search(r"unknown, last at [56]\d%.* since .* If ssh://root@a is gone for good", said)
-    assert "can't log in to root@typo" in lab.atoll(up(lab, "b typo", "--continue"), 2)
-    assert "add --continue" in lab.atoll(up(lab, "b c"), 2)
+    assert "can't log in to root@typo" in lab.atoll(up(lab, "b typo", "--rescue"), 2)
+    assert "add --rescue" in lab.atoll(up(lab, "b c", "--continue"), 2)
     said = answering_yes(lab, up(lab, "b c"))
     assert said.count("Go on?") == 1 and "the optimizers' states" in said
     assert re.search(r"goes on from reef-rescued, at [56]\d%", said)
@@ -140,7 +140,7 @@ def test_syncer_moves_with_a_store_and_its_old_machine_cannot_take_it_back(lab: 
 
     for name in "ab":
         lab.rent(name)
-    at = f"--at {lab.folder}/store"
+    at = f"--at {lab.folder}/store --no-standbys"
     lab.atoll(up(lab, "a b", f"{at} --detach"))
     train_until(lab, 0.6)
     process = status()["sites"]["b"]["process"]
@@ -199,10 +199,14 @@ def test_all_problems_are_in_one_table_and_the_syncer_goes_where_all_reach_it(
     said = lab.atoll(up(lab, "b").replace(f"--setup '{ACTIVATE}'", "").replace("python", "sh"), 2)
     assert "Python" in said or f"--setup '{ACTIVATE}'" in said
     assert "If this machine has no package index" in lab.atoll(up(lab, "b a"), 2)
-    lab.assert_clean("laptop", "a", "b")
+    (packages,) = lab.folder.glob("b/.atoll/reef/b.packages/needs-*/")
+    inode = packages.stat().st_ino
+    lab.assert_clean("laptop", "a")
 
     lab.rent("d")
     lab.keep_apart("b", "d")
     said = lab.atoll(up(lab, "b c d", "--detach"))
     assert "syncer is starting on ssh://root@c" in said and "through this machine" not in said
+    assert "goes to ssh://root@c, because ssh://root@d can't reach ssh://root@b" in said
+    assert (lab.folder / "b/.atoll/reef/b/atoll-packages" / packages.name).stat().st_ino == inode
     lab.atoll("down reef")

@@ -16,12 +16,22 @@ import typer
 
 from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.launched_run import launched_run
-from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json, warn
+from atoll.cli.output import (
+    AcceptsHostKeys,
+    AsJson,
+    LaunchedRun,
+    RunDir,
+    RunStore,
+    SitePlaces,
+    print_json,
+    warn,
+)
 from atoll.cli.summary import json_summary
 from atoll.cli.watch import status_line
 from atoll.common.observe.status import is_at_rest, outcome_in
 from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
+from atoll.launcher.catch_up import refuse_unconfirmed_places
 from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.down import Teardown
@@ -45,10 +55,8 @@ def down(
         bool, typer.Option("--only-stop", help="End the run, but download and delete nothing.")
     ] = False,
     sites: SitePlaces = None,
-    at: Annotated[
-        str,
-        typer.Option(metavar="STORE", help="The run's --at, if the run's folder is lost."),
-    ] = "",
+    at: RunStore = "",
+    accepts_host_keys: AcceptsHostKeys = False,
     directory: RunDir = None,
     as_json: AsJson = False,
 ) -> None:
@@ -70,7 +78,8 @@ def down(
             raise SettingsError("an invite can only end a run: add --only-stop, or pass its folder")
         _stop_with_invite(Path(run), as_json)
         return
-    with launched_run(run, sites, directory, at) as launched:
+    with launched_run(run, sites, directory, at, accepts_host_keys, discard) as launched:
+        refuse_unconfirmed_places(launched.folder)
         if only_stop:
             _stop(launched, as_json)
         else:

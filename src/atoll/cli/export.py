@@ -18,14 +18,25 @@ import msgspec
 import typer
 from rich.table import Table
 
-from atoll.cli.launched_run import launched_run
-from atoll.cli.output import AsJson, WatchedRun, print_json, table_console, warn
+from atoll.cli.launched_run import updated_run_path
+from atoll.cli.output import (
+    AcceptsHostKeys,
+    AsJson,
+    RunStore,
+    SitePlaces,
+    WatchedRun,
+    print_json,
+    table_console,
+    warn,
+)
 from atoll.cli.quantities import megabytes
 from atoll.common.store.log.reader import has_begun
 from atoll.common.store.places import address_of, copy_folder, is_bucket, store_at
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.new_folder import refuse_taken
 from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.found_run import found_run
 
 if TYPE_CHECKING:
     from atoll.common.store.log.snapshots import Kept
@@ -60,6 +71,9 @@ def export(
         ),
     ] = False,
     only_list: Annotated[bool, typer.Option("--list", help="Only list the snapshots.")] = False,
+    sites: SitePlaces = None,
+    at: RunStore = "",
+    accepts_host_keys: AcceptsHostKeys = False,
     as_json: AsJson = False,
 ) -> None:
     """Save the merged model in a folder that from_pretrained can load.
@@ -73,6 +87,7 @@ def export(
     # Deferred, because importing torch takes seconds.
     from atoll.launcher.model.sources import snapshots_of
 
+    run = updated_run_path(run, sites, at, accepts_host_keys)
     if only_list:
         _list_snapshots(run, snapshots_of(RunFolder(run)), as_json)
         return
@@ -155,7 +170,7 @@ def _write(
         return export_run(run, snapshot, out, base, partial, fp32)
     # Find the run's machines, and read the model from one of them.
     with (
-        launched_run(str(run), sites=None, directory=None) as found,
+        found_run(invite_at(run).run, RunFolder(run), named_places=[], store="") as found,
         found_model(found, fp32, may_restart=False, say=warn) as model,
     ):
         if model.parameters is None:

@@ -11,35 +11,90 @@ machines or clusters where they run, such as `ssh://me@box`. The argument `run` 
     any other name                      is `run`                the default for that name
 
 Normally the run's folder records the places. If that folder is lost, they come from the run file,
-or from --site.
+or from --site, and the folder is rebuilt from the run's machines (`launcher/catch_up.py`).
 """
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from pathlib import Path
 
+from atoll.cli.host_keys import confirm_host_keys
+from atoll.cli.output import path_of_run, warn
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.places import checked_place
 from atoll.core.settings import SettingsError
+from atoll.launcher.catch_up import catch_up
 from atoll.launcher.config.lookup import file_of_run, folder_named, invite_at
 from atoll.launcher.config.resume import check_version
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, read_sites
+from atoll.launcher.config.ssh_command import read_place, ssh_options_in
 from atoll.launcher.engines import engine_at
 from atoll.launcher.found_run import FoundRun, found_run
 
 
 def launched_run(
-    run: str, sites: list[str] | None, directory: Path | None, at: str = ""
+    run: str,
+    sites: list[str] | None,
+    directory: Path | None,
+    at: str = "",
+    accepts_host_keys: bool = False,
+    discards: bool = False,
 ) -> AbstractContextManager[FoundRun]:
     """Find a run, and ask its places what is running there.
 
     `sites`, `directory` and `at` are the options --site, --dir and --at (the run's bucket or shared
-    folder).
+    folder). `discards` is --discard, which also clears a run that a rescue has replaced.
     """
+    name, folder, places, at = _locate(run, sites, directory, at)
+    confirm_host_keys(places, name, folder, accepts_host_keys)
+    if folder.invite.exists() or not (directory or discards):
+        update_run_folder(name, folder, places, at)
+    return found_run(name, folder, _with_login_nodes(places, name, folder), _store_of(name, at))
+
+
+def updated_run_path(run: Path, sites: list[str] | None, at: str, accepts_host_keys: bool) -> Path:
+    """The path for the argument of `atoll watch` or `export`. The folder of a run that `atoll up`
+    has started is brought up to date first. With --site, it may not exist on this machine yet.
+    """
+    if not sites:
+        run = path_of_run(run)
+        if not RunFolder(run).places_file.exists():
+            return run
+    name, folder, places, at = _locate(str(run), sites, None, at)
+    confirm_host_keys(places, name, folder, accepts_host_keys)
+    update_run_folder(name, folder, places, at)
+    if not folder.invite.exists():
+        with found_run(name, folder, places, "") as found:  # raises if there is no trace of it
+            why = "; ".join(found.failed_places.values()) or "name the syncer's place with --site"
+        raise SettingsError(f"can't find the syncer of run {name!r}: {why}")
+    return folder.root
+
+
+def update_run_folder(name: str, folder: RunFolder, places: list[str], at: str) -> None:
+    """Take over what other machines have changed in the run, or the whole run if it is new here."""
+    catch_up(name, folder, _with_login_nodes(places, name, folder), _store_of(name, at), warn)
+
+
+def _with_login_nodes(places: list[str], name: str, folder: RunFolder) -> list[str]:
+    """A cluster's syncer may be on its login node, which is a place of its own."""
+    syncer_places = [engine_at(place, name, folder).syncer_on for place in places]
+    return [*places, *(place for place in syncer_places if place != HERE)]
+
+
+def _store_of(name: str, at: str) -> str:
+    return f"{checked_place(at)}/{name}" if at else ""
+
+
+def _locate(
+    run: str, sites: list[str] | None, directory: Path | None, at: str
+) -> tuple[str, RunFolder, list[str], str]:
+    """The run's name, its folder, and the places and the store that the user has named."""
     name = run
-    places = [site.strip().partition(" ")[0] for site in sites or ()]  # --site 'PLACE ARGS'
+    written = [read_place(site) for site in sites or ()]
+    places, ssh_options = [each.place for each in written], ssh_options_in(written)
     existing_root = _existing_folder(run, directory)
     needs_run_file = existing_root is None or Path(run).is_file()
     run_file = file_of_run(run, directory) if needs_run_file else None
@@ -47,17 +102,18 @@ def launched_run(
         file = read_sites(run_file, run_file.stem)
         name = file.name
         at = at or file.launch.at
-        has_recorded_places = RunFolder(directory or folder_named(name).root).places_file.exists()
-        if not has_recorded_places:
-            places += [table.on for table in (file.syncer, *file.sites) if table.on]
+        ssh_options = {**file.ssh_options, **ssh_options}
+        known = RunFolder(directory or folder_named(name).root)
+        has_recorded_places = known.places_file.exists()
+        places += [
+            place
+            for place in file.places
+            if place in known.unconfirmed_places or not has_recorded_places
+        ]
     elif existing_root == Path(run):  # `run` is a folder, whose name may differ from the run's name
         name = invite_at(existing_root).run
     folder = _checked_folder(run, name, existing_root or directory)
-    # A cluster's syncer may be on its login node, which is a place of its own.
-    syncer_places = [engine_at(place, name, folder).syncer_on for place in places]
-    places += [place for place in syncer_places if place != HERE]
-    store = f"{checked_place(at)}/{name}" if at else ""
-    return found_run(name, folder, named_places=places, store=store)
+    return name, replace(folder, ssh_options=ssh_options), places, at
 
 
 def _existing_folder(run: str, directory: Path | None) -> Path | None:

@@ -17,37 +17,36 @@ import typer
 from rich.console import Console
 
 
-def _run_argument(help_text: str) -> Any:
-    """A typer argument that takes a path, or the name of a run that `atoll up` has started.
+def path_of_run(path: Path) -> Path:
+    """Replace the name of a run from `atoll up` by its folder: `reef` by `.atoll/runs/reef`."""
+    # Deferred, because --help must be quick.
+    from atoll.core.settings import SettingsError
+    from atoll.launcher.config.lookup import folder_named, folders_here
+    from atoll.launcher.config.run_folder import RunFolder
 
-    A name is replaced by the run's folder: `reef` becomes `.atoll/runs/reef`.
-    """
-
-    def resolve(path: Path) -> Path:
-        # Deferred, because --help must be quick.
-        from atoll.core.settings import SettingsError
-        from atoll.launcher.config.lookup import folder_named, folders_here
-        from atoll.launcher.config.run_folder import RunFolder
-
-        is_single_word = len(path.parts) == 1
-        if not is_single_word or path.is_file() or RunFolder(path).invite.exists():
-            return path
-        named = folder_named(path.name)
-        if named.invite.exists():
-            return named.root
-        others = [] if path.exists() else [folder.root.name for folder in folders_here()]
-        if others:
-            raise SettingsError(f"there is no run {path}. The runs here are: {', '.join(others)}")
+    is_single_word = len(path.parts) == 1
+    if not is_single_word or path.is_file() or RunFolder(path).invite.exists():
         return path
+    named = folder_named(path.name)
+    if named.invite.exists():
+        return named.root
+    others = [] if path.exists() else [folder.root.name for folder in folders_here()]
+    if others:
+        raise SettingsError(f"there is no run {path}. The runs here are: {', '.join(others)}")
+    return path
 
-    return typer.Argument(help=help_text, callback=resolve)
+
+def _run_argument(help_text: str) -> Any:
+    """A typer argument that takes a path, or the name of a run that `atoll up` has started."""
+    return typer.Argument(help=help_text, callback=path_of_run)
 
 
 # The ways to name a run. They differ in the access that a command needs: the run's secret, an
 # operator's rights, read access, the syncer's settings, the recordings, or the launcher's records.
 OwnedRun = Annotated[Path, _run_argument("The run's name or its own folder.")]
 OperatedRun = Annotated[Path, _run_argument("The run's name or folder, or an operator's invite.")]
-WatchedRun = Annotated[Path, _run_argument("The run's name, folder, invite or bucket.")]
+# With --site, this run needn't be known here yet, so `updated_run_path` resolves it.
+WatchedRun = Annotated[Path, typer.Argument(help="The run's name, folder, invite or bucket.")]
 ServedRun = Annotated[Path, _run_argument("The run's name, its folder, or its run file.")]
 RecordedRun = Annotated[Path, _run_argument("The run's name or folder, or a folder of recordings.")]
 LaunchedRun = Annotated[str, typer.Argument(help="The run's name, file or folder.")]
@@ -64,7 +63,10 @@ RunDir = Annotated[
 ]
 SitePlaces = Annotated[
     list[str] | None,
-    typer.Option("--site", metavar="PLACE", help="Where to find the run if its folder is lost."),
+    typer.Option("--site", metavar="PLACE", help="Where the run is, if you started it elsewhere."),
+]
+RunStore = Annotated[
+    str, typer.Option("--at", metavar="STORE", help="With --site: the run's own --at, if any.")
 ]
 AcceptsHostKeys = Annotated[
     bool, typer.Option("--accept-host-keys", help="Trust new SSH host keys without asking.")

@@ -49,6 +49,7 @@ def syncer(
         float, typer.Option(metavar="S", help="Seconds of silence before a standby takes over.")
     ] = SILENCE_S,
     watch_stdin: Annotated[bool, typer.Option("--watch-stdin", hidden=True)] = False,
+    after_entry: Annotated[int, typer.Option(hidden=True)] = 0,  # for `node/standby.py`
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines.")] = False,
 ) -> None:
     """Start a run's syncer.
@@ -77,9 +78,11 @@ def syncer(
         settings = prepare_active(folder, settings, host, port, as_json)
 
     # A standby may start while the store is down, so don't ask the store whether the run is new.
-    options = syncer_options_for(folder, new=not standby and folder.is_new)
+    options = syncer_options_for(folder, new=not (standby or after_entry) and folder.is_new)
     # Where `atoll up` has started this syncer, so that one from an earlier place can't take over.
-    options = replace(options, placement=os.environ.get(site.PLACEMENT, ""))
+    options = replace(
+        options, placement=os.environ.get(site.PLACEMENT, ""), after_entry=after_entry
+    )
     process = SyncerProcess(
         settings,
         options,

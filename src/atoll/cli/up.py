@@ -20,6 +20,7 @@ from typing import Annotated, Any
 import typer
 
 from atoll.cli.host_keys import confirm_host_keys
+from atoll.cli.launched_run import update_run_folder
 from atoll.cli.output import AcceptsHostKeys, JsonLines, OpensDashboard, RunDir, WaitsForOptimizer
 from atoll.cli.up_earlier_run import choice_in_options, continue_or_start
 from atoll.cli.up_launch import launch_and_show
@@ -51,7 +52,8 @@ def up(
             metavar="PLACE",
             help="here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
             "ray://HEAD or sky://CLOUD, or a command such as 'ssh -p 2222 me@box -i key'. Repeat "
-            "it for each site. Arguments after the place are added to that site's command, such as a smaller batch size: --site 'PLACE ARGS'.",
+            "it for each site. Arguments after the place are added to that site's command, such as "
+            "a smaller batch size: --site 'PLACE ARGS'.",
         ),
     ] = None,
     name: Annotated[str, typer.Option(help="The run's name. Default: this folder's name.")] = "",
@@ -98,6 +100,21 @@ def up(
     image: Annotated[str, typer.Option(help="Container image, for Kubernetes and clouds.")] = "",
     at: Annotated[
         str, typer.Option(metavar="STORE", help="Keep the run in a bucket or a shared folder.")
+    ] = "",
+    no_standbys: Annotated[
+        bool,
+        typer.Option(
+            "--no-standbys",
+            help="With --at: don't let the other SSH machines take over if the syncer is lost.",
+        ),
+    ] = False,
+    notify: Annotated[
+        str,
+        typer.Option(
+            metavar="CODE",
+            help="Bash code that the run's machines run when a site or the syncer is lost, the run "
+            "is suspended or ends, or a machine is idle. It gets the event as JSON on its input.",
+        ),
     ] = "",
     wait_for_optimizer: WaitsForOptimizer = False,
     directory: RunDir = None,
@@ -156,33 +173,52 @@ def up(
         "secrets": secrets,
         "image": image,
         "at": at,
+        "notify": notify,
         "wait_for_optimizer": wait_for_optimizer,
     }
+
+    def meet_machines(run: str, folder: RunFolder, places: list[str], store: str) -> None:
+        confirm_host_keys(places, run, folder, accepts_host_keys)
+        # With --new or an empty --dir, the user doesn't mean a run that somebody else has started.
+        if folder.invite.exists() or not (is_new or directory):
+            update_run_folder(run, folder, places, store)
+
     if sites and words:  # `words` is the training command
         name = name or default_name()
         tables = {
             "run": {"run": name, "budget_steps": steps} | without_unset(run_options),
             "job": job_table(corrections or []),
-            "launch": without_unset(launch_options | {"command": shlex.join(words)}),
+            "launch": without_unset(launch_options | {"command": shlex.join(words)})
+            | ({"standbys": False} if no_standbys else {}),
         }
         folder = RunFolder(directory) if directory else folder_named(name)
         written = [read_place(site) for site in sites]
         folder = replace(folder, ssh_options=ssh_options_in(written))
         if not only_print:
-            confirm_host_keys([each.place for each in written], name, folder, accepts_host_keys)
+            meet_machines(name, folder, [each.place for each in written], at)
         text = run_file_text(tables, written, gpus, name, folder)
         source = RunSource(file=sites_in(tomllib.loads(text)), text=text, path=None, folder=folder)
     elif sites or not words or len(words) > 1:
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
         )
-    elif any([name, steps, corrections, gpus, *run_options.values(), *launch_options.values()]):
+    elif any(
+        [
+            name,
+            steps,
+            corrections,
+            gpus,
+            no_standbys,
+            *run_options.values(),
+            *launch_options.values(),
+        ]
+    ):
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
     else:  # the only word names a run file, or an existing run
         source = read_run_file(words[0], directory, continues)
         if not only_print:
             file = source.file
-            confirm_host_keys(file.places, file.name, source.folder, accepts_host_keys)
+            meet_machines(file.name, source.folder, file.places, file.launch.at)
 
     if only_print:
         rendered = LaunchRequest(source.file, source.folder).render()

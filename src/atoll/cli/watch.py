@@ -32,7 +32,15 @@ from atoll.cli.headline import (
     summary_lines,
     truncated,
 )
-from atoll.cli.output import OpensDashboard, WatchedRun, print_json
+from atoll.cli.launched_run import updated_run_path
+from atoll.cli.output import (
+    AcceptsHostKeys,
+    OpensDashboard,
+    RunStore,
+    SitePlaces,
+    WatchedRun,
+    print_json,
+)
 from atoll.cli.quantities import short_duration
 from atoll.cli.summary import is_silence_explained, json_summary
 from atoll.common.observe.account import account_in
@@ -66,11 +74,15 @@ def watch(
         Path | None,
         typer.Option(metavar="FILE", help="Save the dashboard as one HTML file, and exit."),
     ] = None,
+    sites: SitePlaces = None,
+    at: RunStore = "",
+    accepts_host_keys: AcceptsHostKeys = False,
 ) -> None:
     """Show how a run is doing, and what to do if something is wrong.
 
     This is read-only. It exits when the run ends, or on Ctrl-C.
     """
+    run = updated_run_path(run, sites, at, accepts_host_keys)
     with ExitStack() as stack:
         was_started_by_up = RunFolder(run).places_file.exists()
         if was_started_by_up:

@@ -34,6 +34,7 @@ from atoll.common.protocol.constants import (
     EVALUATION,
     FINAL_LOSS,
     GIVEN_UP,
+    NO_FILES,
     RETIRE,
     REVOKE,
     ROOT,
@@ -183,6 +184,12 @@ def tell_done(invite: Invite, site: str, steps: int) -> bool:
         return not ask_syncer(invite, "POST", path, COMMAND_S).why_failed
     except ValueError:  # refused, e.g. for a guest: the run doesn't wait for guests to finish
         return True
+
+
+def tell_no_files(invite: Invite, site: str) -> None:
+    """Report that a site's command has ended, and has left no files for `atoll down` to fetch."""
+    with suppress(ValueError, StoreError):  # `atoll down` then asks for the site's machine
+        ask_syncer(invite, "POST", f"{ROOT}/{invite.run}/{NO_FILES}?site={site}")
 
 
 def tell_given_up(invite: Invite, site: str) -> None:

@@ -31,7 +31,7 @@ from atoll.common.links import LinkError
 from atoll.common.observe.account import account_in
 from atoll.common.observe.dashboard import SiteOutput, standalone_html
 from atoll.common.observe.dashboard.past import Past
-from atoll.common.observe.status import Status
+from atoll.common.observe.status import Status, is_at_rest
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.invite import Invite
 from atoll.common.protocol.passes import Role
@@ -39,11 +39,10 @@ from atoll.common.store import StoreError
 from atoll.common.store.log.identity import delete_run
 from atoll.common.store.places import any_name_in, store_at
 from atoll.common.watcher import Poll
-from atoll.core.settings import SettingsError
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.down_model import ExportOptions, save_model
 from atoll.launcher.down_records import save_run_file, save_transient_logs, site_outputs
-from atoll.launcher.earlier_model import fetched_from, read_note
+from atoll.launcher.earlier_model import refuse_replaced_syncer
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.graceful_end import NO_SYNCER, end_and_wait, end_launched_run, end_manual_run
 from atoll.launcher.health import best_checkpoint
@@ -63,23 +62,6 @@ def _require_owner(run: FoundRun) -> None:
     a site's copy of the invite mustn't delete the run.
     """
     run.folder.own_secret()
-
-
-def _refuse_replaced_syncer(run_id: str) -> None:
-    """Raise SettingsError if the run with this ID was rescued, and its final model fetched.
-
-    A *rescue* continues a run under a new ID, after its log was lost (`rescue.py`). The old
-    syncer's machine may come back after that, with an outdated model.
-    """
-    model = fetched_from([run_id])
-    if model is None:
-        return
-    newest_run_id = read_note(model).run_ids[-1]  # the note in a fetched model lists all the IDs
-    if newest_run_id != run_id:
-        raise SettingsError(
-            f"the run went on without this syncer, and its model is in {model}. To clear the "
-            "machine, add --discard. That keeps the files that your command has written there"
-        )
 
 
 @dataclass
@@ -137,7 +119,7 @@ class Teardown:
         # Without the run's folder, the invite was read from the syncer, which may be an old one.
         is_invite_from_syncer = not run.folder.invite.exists()
         if invite is not None and is_invite_from_syncer and not discards:
-            _refuse_replaced_syncer(invite.run_id)
+            refuse_replaced_syncer(invite.run_id)
         output = self._output_folder()
         try:
             if invite is not None:
@@ -151,6 +133,7 @@ class Teardown:
         finally:
             self._stop_all()
         if not self.problems:
+            self._forget_released_places(has_store=bool(invite and invite.store))
             self._delete(invite)
             if not run.failed_places:
                 output.close()  # so that a machine that comes back can't overwrite these files
@@ -314,10 +297,27 @@ class Teardown:
         for part in survey.unremoved():
             if part.on not in survey.unreachable:
                 with self.run.recording_errors(part.on):
-                    self.kept += survey.remove(part, output)
+                    self.kept = [*dict.fromkeys([*self.kept, *survey.remove(part, output)])]
         for place in survey.unreachable:
             command = f"atoll down {self.run.name} --site {quote(place)} --discard"
             self.kept.append(f"{place} still doesn't answer. If it comes back, clear it: {command}")
+
+    def _forget_released_places(self, has_store: bool) -> None:
+        """Do without the silent machines that have nothing to fetch. The user's `notify` command
+        may have switched them off (`node/run_events.py`).
+        """
+        run, released = self.run, set(self._history.sites_without_files)
+        if has_store and is_at_rest(self.status):
+            released.add(SYNCER)
+        for place in list(run.failed_places):
+            names = run.names_at(place)
+            if names and released.issuperset(names):
+                del run.failed_places[place]
+                command = f"atoll down {run.name} --site {quote(place)} --discard"
+                self.kept.append(
+                    f"{place} doesn't answer, but has nothing to fetch. If it isn't gone, clear "
+                    f"it: {command}"
+                )
 
     def _delete(self, invite: Invite | None) -> None:
         """Remove the stopped parts, the run's store and its folder, keeping what is still needed.

@@ -241,6 +241,23 @@ def fetched_from(run_ids: Collection[str]) -> Path | None:
     return max(models, key=lambda model: notes[model].fetched_at, default=None)
 
 
+def refuse_replaced_syncer(run_id: str) -> None:
+    """Raise SettingsError if the run with this ID was rescued, and its final model fetched.
+
+    A *rescue* continues a run under a new ID, after its log was lost (`rescue.py`). The old
+    syncer's machine may come back after that, with an outdated model.
+    """
+    model = fetched_from([run_id])
+    if model is None:
+        return
+    newest_run_id = read_note(model).run_ids[-1]  # the note in a fetched model lists all the IDs
+    if newest_run_id != run_id:
+        raise SettingsError(
+            f"the run went on without this syncer, and its model is in {model}. To clear the "
+            "machine, add --discard. That keeps the files that your command has written there"
+        )
+
+
 def _receipts_of(run_name: str) -> dict[Path, Receipt]:
     """The run's receipts in all output folders in the working folder, by their paths."""
     receipts = {path: _read(path, Receipt) for path in Path().glob(f"*/{RECEIPT}")}

@@ -44,6 +44,8 @@ class Following:
         self.notices = notices
         self._reported_exits: set[tuple[str, int]] = set()
         """Each site whose exit the syncer has been told about, with the syncer's epoch then."""
+        self._had_standby = False
+        """Whether any site has been ready to take over as the syncer."""
         self._idle_since_s = math.inf
         """Since when there has been no site to wait for; infinite while there is one."""
 
@@ -66,6 +68,10 @@ class Following:
         """Report that the syncer has failed, crashed or stopped while the run needs it."""
         known = self.known
         syncer = known.state_of(SYNCER)
+        yield from self.notices.of_takeover(known.sites)
+        self._had_standby |= any(site.is_standby for site in known.sites.values())
+        if self._had_standby and not syncer.is_active:  # the run has, or will get, another syncer
+            return
         if syncer.phase == "failed" and not known.is_suspended:
             yield Fail(SYNCER)
         yield from self.notices.of_crash(SYNCER, syncer)

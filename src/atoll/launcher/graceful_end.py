@@ -32,6 +32,7 @@ from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.node.part import PartState
+from atoll.launcher.node.standby import TAKEOVER_S
 from atoll.launcher.relay import start_relay
 from atoll.launcher.timeouts import ANSWER_S, POLL_S
 
@@ -53,16 +54,17 @@ def end_launched_run(run: FoundRun, invite: Invite, say: Callable[[str], None]) 
         has_no_model_yet = poll.status.get("phase") in ("starting", INITIAL)
         if has_no_model_yet:
             return True
-        return poll.silent_s > CHECK_EXIT_AFTER_S and not _poll_syncer_state(run).is_active
+        return poll.silent_s > CHECK_EXIT_AFTER_S and not _is_syncer_up(run)
 
     poll = NO_SYNCER
     # The syncer's `PartState`, as it was polled earlier.
     syncer = run.parts_by_place.get(run.syncer_place, {}).get(SYNCER)
-    if syncer is not None and syncer.phase == "running":
+    has_standby = any(state.is_standby for state in run.states().values())
+    if has_standby or (syncer is not None and syncer.phase == "running"):
         say("ending the run")
         start_relay(run.folder)  # if the run has a relay, it is gone after this machine's reboot
         with suppress(EngineError, RefusedHereError), run.open_watcher(invite) as watcher:
-            poll = _await_end(watcher, is_pointless_to_wait)
+            poll = _await_end(watcher, is_pointless_to_wait, ANSWER_S + has_standby * TAKEOVER_S)
     with suppress(EngineError):
         # A syncer whose phase is "over" has exited with 0, so the run had ended before.
         has_ended = poll.status.get("phase") == ENDED
@@ -102,7 +104,9 @@ def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Poll:
     return poll
 
 
-def _await_end(watcher: Watcher, is_pointless_to_wait: Callable[[Poll], bool]) -> Poll:
+def _await_end(
+    watcher: Watcher, is_pointless_to_wait: Callable[[Poll], bool], max_silent_s: float = ANSWER_S
+) -> Poll:
     """Ask the syncer to end the run, and wait until it has or we give up. Returns the last poll.
 
     The sites may be in the middle of a slow step or an evaluation. The syncer knows how long to
@@ -112,7 +116,7 @@ def _await_end(watcher: Watcher, is_pointless_to_wait: Callable[[Poll], bool]) -
     while True:
         poll = watcher.poll()
         phase = poll.status.get("phase")
-        if phase == ENDED or is_pointless_to_wait(poll) or poll.silent_s > ANSWER_S:
+        if phase == ENDED or is_pointless_to_wait(poll) or poll.silent_s > max_silent_s:
             break
         if poll.answers and phase != FINISHING:  # it hasn't begun to end the run: ask (again)
             with suppress(UnreachableError):
@@ -136,7 +140,7 @@ def _await_trainers(run: FoundRun, say: Callable[[str], None]) -> None:
     site_places = {name: part.place for name, part in run.parts().items() if name != SYNCER}
     has_announced = False
     while True:
-        syncer_expects_sites = time.monotonic() < until_s and _poll_syncer_state(run).is_active
+        syncer_expects_sites = time.monotonic() < until_s and _is_syncer_up(run)
         awaited = []
         for name, place in site_places.items():
             with suppress(EngineError):  # keep waiting for the other sites
@@ -151,6 +155,17 @@ def _await_trainers(run: FoundRun, say: Callable[[str], None]) -> None:
             say(f"waiting for {', '.join(awaited)} to finish. Ctrl-C cuts that short")
         has_announced = True
         time.sleep(max(4 * POLL_S, run.places[run.syncer_place].poll_s))
+
+
+def _is_syncer_up(run: FoundRun) -> bool:
+    """Whether the syncer runs, or a standby serves the run or is about to. Raises EngineError."""
+    is_machine_gone = run.syncer_place in run.failed_places
+    for name, (place, earlier) in run.parts().items():
+        if earlier.is_standby:
+            state = run.state_now(name, place)
+            if state.is_standby and (is_machine_gone or state.node.standby == "serving"):
+                return True
+    return not is_machine_gone and _poll_syncer_state(run).is_active
 
 
 def _poll_syncer_state(run: FoundRun) -> PartState:

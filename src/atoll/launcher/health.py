@@ -108,6 +108,8 @@ def with_unknown_health(
 def _what_to_do(states: Mapping[str, PartState], place: str, repeat: str) -> str:
     """Advice for the user when the syncer at `place` doesn't answer."""
     syncer, if_gone = states.get(SYNCER), f"If {place} is gone for good, leave it out and {repeat}"
+    if standbys := [name for name, state in states.items() if state.is_standby]:
+        return f"The standby syncer at {' or '.join(standbys)} takes over after a minute of silence"
     if syncer is None and not states:
         return f"No machine of the run answers. If this one is offline, the run goes on. {if_gone}"
     if syncer is None:

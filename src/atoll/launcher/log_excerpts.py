@@ -26,8 +26,6 @@ CHAINED = "The above exception was the direct cause of the following exception:"
 """What Python prints between two chained tracebacks."""
 _FATAL_SIGNAL = re.compile(r"SIG(KILL|SEGV|ABRT|BUS|ILL)\b")
 """Signals that mean a crash. Not SIGTERM: torchrun sends that to the surviving processes."""
-_ERROR_LINE = re.compile(r"\w(Error|Exception)\b")
-LONGEST_ERROR = 300
 _ATOLL_LINE = re.compile(
     r"^atoll: |\batoll [A-Z]+: |\b[A-Z]+[ :]atoll[.: ]| has ended on \S+ with code "
 )
@@ -80,13 +78,6 @@ def crash_excerpt(log: str, why: str) -> str:
     if signal[0] == "SIGKILL":
         ending += ", perhaps because its machine ran out of memory"
     return f"{output}\n{ending}".lstrip("\n")
-
-
-def last_error(log: str) -> str:
-    """The line that names the exception, in the log of a command that has just crashed."""
-    lines = last_command_lines(_without_launcher_tracebacks(log)).splitlines()
-    errors = [line for line in lines if _ERROR_LINE.search(line)]
-    return (errors or lines or [""])[-1][:LONGEST_ERROR]
 
 
 def _without_launcher_tracebacks(log: str) -> str:

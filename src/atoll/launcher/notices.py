@@ -7,7 +7,7 @@ them all to `Notices`, which yields an action for those that are new.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from atoll.common.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.common.observe.status import Status
@@ -64,6 +64,14 @@ class Notices:
         """Show the latest crash of the syncer or a site, if it is new."""
         if num_crashes := state.node.num_crashes:
             yield from self._once(("crash", name, num_crashes), PartAction("show_crash", name))
+
+    def of_takeover(self, sites: Mapping[str, PartState]) -> Iterator[Action]:
+        """Show which site's standby has become the syncer, if that is new."""
+        for name, state in sites.items():
+            if state.is_active and state.node.standby == "serving":
+                yield from self._once(
+                    ("takeover", name), Show(name, "has taken over as the syncer")
+                )
 
     def _once(self, subject: object, action: Action) -> Iterator[Action]:
         """Yield `action`, unless an action has been yielded for `subject` before."""

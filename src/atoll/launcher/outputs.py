@@ -40,6 +40,7 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import printable
 from atoll.launcher.engines.part_files import PartFiles, spare_bytes
+from atoll.launcher.node.part import LOG_FILES
 from atoll.launcher.places import naming_errors
 from atoll.launcher.working_folder import ORIGIN
 
@@ -99,6 +100,8 @@ def _output_path(label: str, path: PurePosixPath) -> PurePosixPath:
     """Map a path in a part's folder to its path in the output folder."""
     if path == LOG:
         return PurePosixPath(f"{label}.log")
+    if path in LOG_FILES:
+        return PurePosixPath(f"{label}.{path}")
     if WORKING_FOLDER in path.parents:
         return label / path.relative_to(WORKING_FOLDER)
     return PurePosixPath(label, "outside", path)  # as with --output_dir ../out
@@ -113,7 +116,7 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
     """
     if nodes is None:
         for files in engine.files(name):
-            files.delete_fetched([LOG])  # this deletes whatever it is given
+            files.delete_fetched(LOG_FILES)  # this deletes whatever it is given
     for node in nodes or ():
         # A file that wasn't fetched keeps its whole checkpoint or folder on the machine.
         staying = {
@@ -193,7 +196,7 @@ class OutputFolder:
         nodes = [node for of_part in parts for node in of_part]
         # The most important files come first, in case the disk fills up: logs, then small files.
         for node in nodes:
-            logs = [file for file in node.written if file.path == LOG]
+            logs = [file for file in node.written if file.path in LOG_FILES]
             for file in logs:  # an earlier `down` may have fetched a shorter version
                 delete_file(self.root / node.written[file])
             self._download(node, logs)
@@ -275,7 +278,7 @@ def numbered_paths(stem: str) -> Iterable[Path]:
 
 def _wanted_files(node: Node) -> list[PartFile]:
     """The files that may be worth downloading: not the log, and no optimizer states."""
-    files = (file for file in node.written if file.path != LOG)
+    files = (file for file in node.written if file.path not in LOG_FILES)
     return [file for file in files if not OPTIMIZER_STATE.fullmatch(str(file.path))]
 
 

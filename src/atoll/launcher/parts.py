@@ -186,6 +186,7 @@ def _bare_part(
         run=file.name,
         table=table,
         max_alone_s=file.launch.max_alone_s,
+        notify=file.launch.notify,
         has_store=bool(file.launch.at),
         port=settings.service.port,
         atoll=atoll_command,

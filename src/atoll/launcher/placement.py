@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable
+from shlex import quote
 from typing import NamedTuple
 
 import msgspec
@@ -222,6 +223,14 @@ class PlaceSurvey:
         parts = (part for part in self.left_off if not part.is_removed)
         return [part for part in parts if part.part_at not in self.recorded]
 
+    def has_earlier_generation(self, place: str) -> bool:
+        """Whether a place that the run no longer uses has a syncer that a rescue has replaced.
+        Nothing there is deleted, because that syncer has a model of its own.
+        """
+        syncer = self.own_part(SYNCER, place)
+        is_in_use = any(place == used for _, used in self.recorded)
+        return bool(syncer and syncer.is_of_other_run([self.folder.run_id]) and not is_in_use)
+
     def remove(self, part: LeftOff, output: OutputFolder | None) -> list[str]:
         """Stop a left-off part, fetch its files into `output` unless that is None, and remove it.
 
@@ -229,6 +238,7 @@ class PlaceSurvey:
         """
         engine = self.engines[part.on]
         sentences = []
+        is_kept = self.has_earlier_generation(part.on)
         state = self.own_part(part.name, part.on)
         if state is not None:
             engine.stop(part.name)
@@ -241,7 +251,11 @@ class PlaceSurvey:
                 nodes = nodes_of(engine, part.name) if output and part.name != SYNCER else None
                 if output and nodes:
                     output.fetch([nodes])
-                sentences = remove_part(engine, part.name, nodes)
+                sentences = [] if is_kept else remove_part(engine, part.name, nodes)
+        if is_kept:
+            command = f"atoll down {engine.run} --site {quote(part.on)} --discard"
+            kept = f"{part.on} keeps the run from before its rescue"
+            return [f"{kept}. Once this run is down, clear that: {command}"]
         others = [other for other in self.left_off if other != part]
         self._save_left_off([*others, LeftOff(part.name, part.on, is_removed=True)])
         return sentences

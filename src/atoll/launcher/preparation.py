@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import cached_property, partial
 from pathlib import Path
 
@@ -87,11 +88,12 @@ class Preparation:
 
     # ------------------------------------------------------------ the parts
 
-    def make_parts(self) -> Iterator[str]:
+    def make_parts(self, lock: ExitStack) -> Iterator[str]:
         """Build the parts for the machines that the user has named, and write the run's folder.
 
         If the syncer's saved state (its *log*) is lost, the run needs a *rescue*: it goes on from a
         site's copy of the model, under a new ID. Raises LogLostError unless the user has agreed.
+        Until `lock` closes, no `atoll up` from another machine can change the run.
         """
         request, folder, known = self._request, self._folder, self._known
         if folder.run_id in folder.earlier_ids:  # a rescue was interrupted in its last step
@@ -100,6 +102,8 @@ class Preparation:
         yield "checking the sites"
         self._survey.poll_named_and_earlier(request.file)
         syncer_place, why_log_is_lost, why_not_first = place_syncer(self._survey, request.file)
+        if syncer_place in self._survey.answered:
+            lock.enter_context(self._places[syncer_place].locked())
         settings = self._build_parts(syncer_place)
         self._check_places_and_drop_failed()
         # If only a site's place has failed, a new run goes on to install on the other machines,
@@ -321,6 +325,9 @@ class Preparation:
                 self._say(
                     part.name, f"can't be removed from {part.on}, and may cost money: {error}"
                 )
+                continue
+            if self._survey.has_earlier_generation(part.on):
+                self._say(part.name, f"is stopped. {notes_on_leftovers[0]}")
                 continue
             has_files = (output.root / f"{part.name}.log").exists()
             where = f". Its log and its files are in {output.root}" if has_files else ""

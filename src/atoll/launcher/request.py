@@ -35,7 +35,7 @@ from atoll.launcher.config.new_folder import refuse_taken
 from atoll.launcher.config.ports import LOOPBACK, free_port
 from atoll.launcher.config.resume import resume_run
 from atoll.launcher.config.run_file import read_run_file
-from atoll.launcher.config.run_folder import RUNS, RunFolder
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER, SitesFile, SiteTable
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import USE_BUCKET
@@ -241,8 +241,7 @@ class LaunchRequest:
         delete_file(folder.fetched_flag)  # the run will have a newer model than `down` fetched
         if self.earlier_model is not None:
             self._record_earlier_model(self.earlier_model)
-        if folder.root.parent == RUNS:  # the default location, and not the user's own --dir
-            write_whole(folder.root / ".gitignore", "*\n")  # it has the run's keys
+        folder.hide_from_git()
         if self.text:
             write_whole(folder.run_file, self.text)
         # With --continue, `up.py` saves the changed experiment only once the sites have started.

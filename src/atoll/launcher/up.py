@@ -31,6 +31,7 @@ from atoll.common.syncer_client import (
 )
 from atoll.common.watcher import Poll, Watcher, dashboard_address
 from atoll.core.reasons import ENDED
+from atoll.core.wording import enumerated
 from atoll.deleting import delete_file
 from atoll.launcher.actions import Action, Fail, Observation, PartAction, Show
 from atoll.launcher.config.lookup import invite_at
@@ -43,6 +44,7 @@ from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.engines.gpus import describe_gpus
 from atoll.launcher.engines.here import Here
 from atoll.launcher.known_run import KnownRun
+from atoll.launcher.leave_copies import leave_copies, standbys_of
 from atoll.launcher.log_excerpts import last_command_lines, latest_line
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.part_logs import PartLogs
@@ -62,7 +64,12 @@ ALREADY_UP = (
     "--continue or --new"
 )
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
-STAGE_LABELS = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
+STAGE_LABELS = {
+    "running": "",
+    "unreachable": "cut off",
+    "setting_up": "setting up",
+    "only_standby": "only syncer",
+}
 """What the user sees for a running site's stage, where that differs from the stage's name."""
 PHASE_LABELS = {"waiting": "queued", "over": "finished"}
 """What the user sees for a site's phase, where that differs from the phase's name. The engine
@@ -111,11 +118,13 @@ class Launch:
         """Start the parts that aren't running, and yield the progress until the run is over."""
         with self._stack:
             self._stack.callback(self.places.close)
-            with self.folder.locked():
+            with self.folder.locked(), ExitStack() as remote_lock:
                 self.known.note_whether_new(not self.folder.invite.exists())
                 try:
-                    yield from self._start()
+                    yield from self._start(remote_lock)
                     self.request.save_experiment()
+                    if self.request.continues:  # only now do the records have the new experiment
+                        leave_copies(self.request, self.known, self.places, self.say)
                     self._rollback.delete_old_logs()
                 except Exception:
                     yield from self._roll_back()
@@ -138,11 +147,11 @@ class Launch:
 
     # ------------------------------------------------------------ starting
 
-    def _start(self) -> Iterator[Progress]:
+    def _start(self, remote_lock: ExitStack) -> Iterator[Progress]:
         """Prepare and start the syncer and the sites, and wait until the sites train."""
         known, preparation = self.known, self._preparation
         # Each method of `preparation` is a generator that yields a description of each step.
-        yield from map(self._set_doing, preparation.make_parts())
+        yield from map(self._set_doing, preparation.make_parts(remote_lock))
         self._stop_local_parts_at_exit()
         to_start = parts_to_start(known)
         syncer = known.parts[SYNCER]
@@ -200,10 +209,21 @@ class Launch:
         sites = without_finished_sites(self.known, sites)
         # Tests that the sites reach the syncer, and adds any that need a restart for a new route.
         sites = self._preparation.routes.connect(sites)
+        leave_copies(self.request, self.known, self.places, self.say)
+        self._show_standbys()
         in_parallel(self._restart, sites)
         self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
         yield from self._poll_until_next_stage()
+
+    def _show_standbys(self) -> None:
+        syncer_place = self.known.parts[SYNCER].table.on
+        standbys = standbys_of(self.request, self.known, self.places)
+        names = [
+            part.name for part in standbys if self._engine(part.name).syncer_on != syncer_place
+        ]
+        if names and self.known.started:
+            self.say(SYNCER, f"has standbys at {enumerated(names)}, which get the run's keys")
 
     def _show_gpus(self, sites: list[Part]) -> None:
         """Show which GPUs each site has got, at places where Atoll divides them among sites."""

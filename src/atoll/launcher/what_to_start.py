@@ -26,6 +26,8 @@ def _can_be_left_alone(known: KnownRun, part: Part) -> bool:
     state = known.state_of(part.name)
     if not _is_unchanged(known, part):
         return False
+    if state.is_active and state.node.stage == "only_standby":  # its command has ended
+        return known.has_ended
     if state.phase == "over" and not part.is_syncer:
         if not _can_be_left_alone(known, known.parts[SYNCER]):
             return False  # the syncer's new settings may make the run longer

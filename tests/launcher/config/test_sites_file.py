@@ -16,6 +16,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.plan_file import read_setup
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
+from atoll.launcher.config.ssh_command import read_place
 from atoll.launcher.engines import label_of
 from atoll.launcher.working_folder import pack_working_folder
 from atoll.simulator.predict import predict
@@ -160,7 +161,7 @@ def test_corrections_become_the_job_table() -> None:
     table = job_table(["training=supervised", 'model = "Net"', "rows=30"])
     tables = {"run": {"run": "reef"}, "job": table, "launch": {"command": "train"}}
     job = (
-        sites_in(tomllib.loads(run_file_text(tables, ["here"], "", "reef", NO_RUN)))
+        sites_in(tomllib.loads(run_file_text(tables, [read_place("here")], "", "reef", NO_RUN)))
         .syncer_settings()
         .job
     )
@@ -171,6 +172,8 @@ def test_corrections_become_the_job_table() -> None:
 
 def test_site_can_add_words_to_the_command() -> None:
     tables = {"run": {"run": "reef"}, "launch": {"command": "train --batch 8"}}
-    text = run_file_text(tables, ["here", "here --batch '2'"], "", "reef", NO_RUN)
+    text = run_file_text(
+        tables, [*map(read_place, ["here", "here --batch '2'"])], "", "reef", NO_RUN
+    )
     commands = [site.command for site in sites_in(tomllib.loads(text)).sites]
     assert commands == ["train --batch 8", "train --batch 8 --batch '2'"]

@@ -188,7 +188,7 @@ SECOND_MODEL = "torch.optim.SGD(average.parameters()).step()"
         ((), "print('nothing to do')", "without joining the run: it hasn't started a Trainer"),
         ((), "1 / 0", "exited with code 1, and has failed 3 times in a row"),
         ((), HIDES_ATOLL + LOOP, "can't import Atoll: install it there"),
-        ((), LOOP.replace("# before", ATTACH), "give the run a length: --steps"),
+        ((), LOOP.replace("# before", ATTACH), "Give the run a length: --steps"),
         (FOREVER, LOOP, "the run isn't over. Let its loop run for longer"),
         (FOREVER, LOOP + SECOND_MODEL, "A run trains one model once"),
     ],

@@ -53,9 +53,10 @@ if __name__ == "__main__":
     parser.add_argument("--notes", type=Path)
     parser.add_argument("--step_s", type=float, default=0.0)
     parser.add_argument("--epochs", type=float, default=1.0)
+    parser.add_argument("--out", default="out")
     given = parser.parse_args()
     arguments = TrainingArguments(
-        "out",
+        given.out,
         per_device_train_batch_size=8,
         gradient_accumulation_steps=2,
         num_train_epochs=given.epochs,

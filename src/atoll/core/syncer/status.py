@@ -82,6 +82,8 @@ class CoreStatus(ProgressStatus, total=False):
     """Why rounds are longer than H, or have fewer bits; empty if they are as usual."""
     counting: str
     """A sentence that says whether work is weighted by tokens or by fixed shares, and why."""
+    shares_data: bool
+    """Whether all sites have the same data, so that any of them can train what another has left."""
     by_shares: bool
     """Whether each site's data gets a fixed share of the model (`workload/shares.py`)."""
     bad_fit: str
@@ -153,6 +155,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "away": len(roster.names(AWAY)),
         **progress_status(state, run, count),
         "counting": share_status.describe_weighting(state.workload, run),
+        "shares_data": loops.do_sites_share_data(state.workload, run),
         "by_shares": shares.is_non_iid(state.workload, run),
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),

@@ -126,6 +126,27 @@ class RunFolder:
         return self.root / "up" / "left-off.json"
 
     @property
+    def revision_file(self) -> Path:
+        """The file that counts the run's `atoll up` commands, on any machine (`run_copy.py`)."""
+        return self.root / "up" / "revision"
+
+    @property
+    def revision(self) -> int:
+        """The number in `revision_file`; 0 if there is none."""
+        return int(self.revision_file.read_text()) if self.revision_file.exists() else 0
+
+    @property
+    def unconfirmed_file(self) -> Path:
+        """The file with the places that only another machine has named (`catch_up.py`)."""
+        return self.root / "up" / "unconfirmed.json"
+
+    @property
+    def unconfirmed_places(self) -> set[str]:
+        """The places in `unconfirmed_file`, which mustn't be contacted."""
+        path = self.unconfirmed_file
+        return set(json.loads(path.read_bytes())) if path.exists() else set()
+
+    @property
     def relay(self) -> Path:
         """The file that says which sites reach the syncer through this machine."""
         return self.root / "up" / "relay.json"
@@ -281,16 +302,19 @@ class RunFolder:
     # ------------------------------------------------------------ the run's log
 
     @property
+    def store(self) -> str:
+        """The run's location in a bucket or shared folder, such as s3://bucket/reef, if any."""
+        return read_invite(self.invite).store if self.invite.exists() else ""
+
+    @property
     def place(self) -> str:
         """Where the run's log is: the folder `state`, or a bucket or shared folder."""
-        store = read_invite(self.invite).store if self.invite.exists() else ""
-        # The invite's store is PLACE/RUN_NAME, such as s3://bucket/reef.
-        return store.rpartition("/")[0] or str(self.state)
+        return self.store.rpartition("/")[0] or str(self.state)
 
     @property
     def is_shared(self) -> bool:
         """Whether the log is in a bucket or shared folder, and learners reach the syncer there."""
-        return self.invite.exists() and bool(read_invite(self.invite).store)
+        return bool(self.store)
 
     def blobs(self) -> Blobs:
         """Open the run's log. Raises OtherRun if another run has replaced it."""
@@ -348,6 +372,11 @@ class RunFolder:
         for folder in (self.root / "logs", self.state, self.tapes):
             folder.mkdir(parents=True, exist_ok=True)
         write_resolved(self.resolved, settings)
+
+    def hide_from_git(self) -> None:
+        """Keep the run's keys out of the user's repository, unless this is their own --dir."""
+        if self.root.parent == RUNS:
+            write_whole(self.root / ".gitignore", "*\n")
 
     @contextmanager
     def locked(self) -> Iterator[None]:

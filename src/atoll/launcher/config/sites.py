@@ -65,6 +65,12 @@ class LaunchTable:
     """A bucket or a shared folder that holds the run, instead of the syncer's disk."""
     max_alone_s: prediction_input.Amount = 1800.0
     """A site exits when the syncer hasn't answered for this long; 0: never."""
+    standbys: bool = True
+    """With `at`: whether the SSH machines take over if the syncer is lost. They then hold the
+    run's keys."""
+    notify: str = ""
+    """Bash code that the run's machines run when a site or the syncer is lost, when the run is
+    suspended or ends, and when a machine has nothing left to do."""
     wait_for_optimizer: bool = False
     """Don't stop a command that updates weights without a torch optimizer. Set this if those
     updates only prepare the model, and a torch optimizer trains it later."""

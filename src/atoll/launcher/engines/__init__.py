@@ -22,11 +22,12 @@ import re
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import ClassVar
 
 from atoll.common.protocol.addresses import Address
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.run_copy import RunCopy
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines.answers import Leftover, checked_states, syncer_in
 from atoll.launcher.engines.calls import EngineError
@@ -121,6 +122,9 @@ class Engine(ABC):
 
     def states(self) -> dict[str, PartState]:
         """The state of each part here whose run has this name, even if it is only prepared."""
+        # Every command begins with this call, and leaves a place alone if it fails.
+        if self.on in self.folder.unconfirmed_places:
+            raise EngineError(f"it isn't contacted unless you add --site {self.on}")
         return checked_states(self.fetch_raw_states())
 
     @abstractmethod
@@ -145,6 +149,17 @@ class Engine(ABC):
     @abstractmethod
     def remove(self, name: str) -> list[Leftover]:
         """Remove what Atoll has made for a stopped part, and return where other files are left."""
+
+    def leave_run_copy(self, name: str, raw: bytes) -> None:  # noqa: B027  # it needs a shell
+        """Put a copy of the run's folder (`config/run_copy.py`) into a prepared part's folder."""
+
+    def read_run_copies(self) -> dict[str, RunCopy]:
+        """The copies that `leave_run_copy` has left here, by the part's name."""
+        return {}
+
+    def locked(self) -> AbstractContextManager[None]:
+        """A context in which no other `atoll up` can lock this run here, from any machine."""
+        return nullcontext()
 
     def keep_packages(self, name: str) -> str:
         """Before `remove`, set aside the packages that were installed for a part, for its next

@@ -18,7 +18,7 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from shlex import quote
 from tempfile import TemporaryFile
 from typing import IO
@@ -94,6 +94,22 @@ class Shell:
         exit_code = process.returncode if has_begun else SSH_FAILED
         self._raise_if_failed(exit_code, output="", errors=error_text)
 
+    @contextmanager
+    def held_open(self, code: str) -> Iterator[str]:
+        """Start Bash code, and yield the first line that it prints; empty if it fails. Its input
+        stays open until the block ends, or until this process dies.
+        """
+        pipe = subprocess.PIPE
+        with subprocess.Popen(
+            self._command, bufsize=0, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL
+        ) as process:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            with suppress(BrokenPipeError):
+                process.stdin.write(self._input(code, name="", data=b""))
+            has_begun = any(line == f"{BEGIN}\n".encode() for line in process.stdout)
+            yield process.stdout.readline().decode(errors="replace").strip() if has_begun else ""
+
     @property
     def _command(self) -> list[str]:
         """The command that starts Bash on the machine, and has it run the code on its input."""
@@ -105,9 +121,8 @@ class Shell:
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
         """Everything to send on standard input: our preamble, the code, a zero byte, the data."""
-        select_part = function_call(
-            "folders.sh", "select_part", self._run_name, name, *self.chosen_folders.recorded()[:1]
-        )
+        base = next(iter(self.chosen_folders.recorded()), "")  # in case the home is read-only
+        select_part = function_call("folders.sh", "select_part", self._run_name, name, base)
         lines = [
             "echo",  # so that `BEGIN` starts a line, whatever the login scripts have printed
             f"echo {quote(BEGIN)}",

@@ -12,16 +12,18 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from shlex import join
 
 from atoll.deleting import PACKAGES, REMOTE_NAMES
 from atoll.launcher.atoll_package import own_package
+from atoll.launcher.config.run_copy import RunCopy, copy_in
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover, host_keys_in, leftovers_in
-from atoll.launcher.engines.calls import printable
+from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.engines.chosen_folders import stamp_pattern
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.engines.shell import Shell
@@ -121,6 +123,24 @@ class ShellEngine(Engine):
         # `REMOTE_NAMES` matches Atoll's own files. The code lists the other files that are left.
         code = function_call("deleting.sh", "delete_part", REMOTE_NAMES)
         return [left for shell in self._shells for left in leftovers_in(shell.read(code, name))]
+
+    def leave_run_copy(self, name: str, raw: bytes) -> None:
+        self._first_shell.run(function_call("folders.sh", "save_run_copy"), name, raw)
+
+    def read_run_copies(self) -> dict[str, RunCopy]:
+        fields = self._first_shell.run(function_call("folders.sh", "print_run_copies")).split("\0")
+        copies = zip(fields[::2], (copy_in(text.encode()) for text in fields[1::2]), strict=False)
+        return {name: copy for name, copy in copies if copy}
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        with self._first_shell.held_open(function_call("folders.sh", "hold_lock")) as first_line:
+            if first_line == "busy":
+                raise EngineError(
+                    f"another `atoll up` is changing run {self.run!r} on {self.on}: wait for it, "
+                    "then repeat this command"
+                )
+            yield
 
     def keep_packages(self, name: str) -> str:
         code = function_call("folders.sh", "set_packages_aside")

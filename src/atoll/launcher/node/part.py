@@ -28,6 +28,11 @@ from atoll.launcher.node.state import NodeState, node_state_in
 
 SCRIPT = "start.sh"
 PART = "part.json"
+STANDBY_LOG = "standby.log"
+"""The output of a site's standby syncer, if that has ever been started."""
+LOG_FILES = {PurePosixPath("log"), PurePosixPath(STANDBY_LOG)}
+ASKED_TO_STOP = "asked-to-stop"
+"""A file that isn't empty if `atoll up` or `atoll down` has stopped the part (`ssh.sh`)."""
 COPY_NOTES = "copy-notes"
 """The file in which `deleting.sh` reports conflicts between uploaded files and the site's own."""
 CAN_MOVE = "ATOLL_CAN_MOVE"
@@ -74,6 +79,8 @@ class Part(msgspec.Struct, frozen=True):
     """How long the part waits before it exits, when it is alone: for example, a site whose syncer
     doesn't answer (`watchdog.py`). 0 means no limit.
     """
+    notify: str = ""
+    """The user's command for events (`notifier.py`). It may contain a secret."""
     has_store: bool = False
     """Whether the run is in a bucket or a shared folder."""
     port: int = 0
@@ -126,6 +133,11 @@ class Part(msgspec.Struct, frozen=True):
     def is_syncer(self) -> bool:
         """Whether this is the syncer."""
         return self.name == SYNCER
+
+    @property
+    def is_on_ssh_machine(self) -> bool:
+        """Whether the part's machine stays on, and costs money, after the part has exited."""
+        return self.table.on.startswith("ssh://")
 
     @property
     def stamp(self) -> str:
@@ -199,6 +211,11 @@ class PartState(NamedTuple):
     def is_active(self) -> bool:
         """Whether the part is running, or will start without another `atoll up`."""
         return self.phase in ("waiting", "running")
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether this is a running site that has taken over as the syncer, or would."""
+        return self.is_active and self.node.standby != "none"
 
     @property
     def is_cut_off(self) -> bool:

@@ -44,8 +44,6 @@ DISMISSED_S = 10.0
 POLL_S = 0.1
 READ_EVENTS_S = 2.0
 """How often to read the events file once the command has joined the run."""
-MAX_WARNINGS = 20
-"""The most warnings from the command that are passed on to `atoll up`."""
 IDLE_S = 600.0
 """After how long without any output a command counts as idle."""
 ACTIVITY_S = 10.0
@@ -153,8 +151,8 @@ class _RunningCommand:
         attempt = self.attempt
         attempt.events = site.events_in(self._events_file)
         new = [event.text for event in attempt.events if event.kind == "warning"]
-        warnings = tuple(dict.fromkeys([*self._state_file.state.warnings, *new]))
-        self._state_file.update(warnings=warnings[:MAX_WARNINGS], has_learner=attempt.has_learner)
+        self._state_file.add_warnings(new)
+        self._state_file.update(has_learner=attempt.has_learner)
         # The trainer reports each new best checkpoint as "SCORE PATH".
         if bests := [event.text for event in attempt.events if event.kind == "best"]:
             score, _, path = bests[-1].partition(" ")

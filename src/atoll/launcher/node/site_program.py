@@ -15,7 +15,7 @@ import math
 import os
 import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,9 +32,9 @@ from atoll.core.explain import explain
 from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING
 from atoll.deleting import delete_file
-from atoll.launcher.log_excerpts import last_error
 from atoll.launcher.node.attempt import Attempt
 from atoll.launcher.node.endings import LEFT_EARLY, RUN_IS_OVER, ExitReason, after_attempt
+from atoll.launcher.node.last_error import last_printed_error
 from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import FailedStart
 from atoll.learner.unedited import boot
@@ -47,7 +47,6 @@ MAX_ARGUMENT_LENGTH = 100
 """Longer arguments are left out of `ATOLL_COMMAND`: they can't be numeric options, and environment
 variables have a size limit.
 """
-TAIL_BYTES = 1 << 16
 OVER_ALREADY = problems.ModelNotSaved("the run is over, and its syncer has exited")
 
 log = logging.getLogger("atoll.run")
@@ -67,6 +66,8 @@ class SiteProgram:
     """The site's name."""
     checkpoint: Path
     """The folder in which the site keeps its copy of the model."""
+    after_command: Callable[[], None] = lambda: None
+    """Called when the command has ended, while the syncer still waits for this site."""
 
     @property
     def _ended_file(self) -> Path:
@@ -137,6 +138,7 @@ class SiteProgram:
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
         """Send the attempt's results to the syncer, and decide whether to exit or restart."""
+        self.after_command()
         if attempt.has_seen_end:
             self._record_end_of_run(attempt)
         if attempt.finished_steps is not None:
@@ -145,7 +147,7 @@ class SiteProgram:
         if decision == LEFT_EARLY and self._is_run_ending():
             return RUN_IS_OVER
         if isinstance(decision, FailedStart) and decision.has_crashed:
-            return replace(decision, last_line=_last_printed_error() or decision.why)
+            return replace(decision, last_line=last_printed_error() or decision.why)
         return decision
 
     def _record_end_of_run(self, attempt: Attempt) -> None:
@@ -169,17 +171,6 @@ class SiteProgram:
                 return False
             time.sleep(POLL_S)
         return True
-
-
-def _last_printed_error() -> str:
-    """The end of the command's traceback. Empty unless our output goes to a file, on Linux."""
-    log_file = Path("/proc/self/fd/2")
-    with suppress(OSError):
-        if log_file.is_file():
-            with log_file.open("rb") as file:
-                file.seek(max(0, log_file.stat().st_size - TAIL_BYTES))
-                return last_error(file.read().decode(errors="replace"))
-    return ""
 
 
 def trainers_path(env: Mapping[str, str]) -> list[str]:

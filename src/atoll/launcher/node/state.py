@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -21,6 +22,9 @@ import msgspec
 from atoll.common.observe.account import Account
 
 STATE = "state.json"
+MAX_WARNINGS = 20
+"""The most warnings that are passed on to `atoll up`."""
+Stage = Literal["setting_up", "unreachable", "starting", "running", "restarting", "only_standby"]
 
 
 class LastHeard(msgspec.Struct, frozen=True):
@@ -52,12 +56,11 @@ class BestCheckpoint(msgspec.Struct, frozen=True, order=True):
 class NodeState(msgspec.Struct, frozen=True):
     """The contents of `state.json`."""
 
-    stage: Literal["setting_up", "unreachable", "starting", "running", "restarting"] = "setting_up"
-    """"running" means that a site's command has joined the run, or that the syncer answers."""
+    stage: Stage = "setting_up"
+    """"running" means that a site's command has joined the run, or that the syncer answers. At
+    "only_standby", the command has ended, but the run needs this machine as its syncer."""
     why: str = ""
     """Why the syncer is unreachable, or how the command last ended."""
-    last_error: str = ""
-    """The last line that the command printed before it last failed; empty if it didn't crash."""
     has_stepped: bool = False
     """Whether the command has taken a step. The syncer's status may show that much later."""
     has_learner: bool = False
@@ -76,6 +79,10 @@ class NodeState(msgspec.Struct, frozen=True):
     """The warnings that Atoll has logged inside the command, for `atoll up` to show."""
     heard: LastHeard = LastHeard()
     best: BestCheckpoint | None = None
+    last_error: str = ""
+    """The last line that the command printed before it last failed; empty if it didn't crash."""
+    standby: Literal["none", "waiting", "serving"] = "none"
+    """Whether this site would take over as the syncer, or has (`standby.py`)."""
 
 
 def node_state_in(text: str) -> NodeState:
@@ -94,7 +101,13 @@ class StateFile:
 
     def __init__(self, home: Path | None = None) -> None:
         self._home, self.state = home, NodeState()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+
+    def add_warnings(self, warnings: Iterable[str]) -> None:
+        """Add those of these warnings that are new."""
+        with self._lock:
+            merged = tuple(dict.fromkeys([*self.state.warnings, *warnings]))
+            self.update(warnings=merged[:MAX_WARNINGS])
 
     def update(self, **changes: Any) -> None:
         """Change some fields, and replace the file atomically. Any thread may call this."""

@@ -43,6 +43,11 @@ class Supervisor:
         """The node's state, from which `atoll up` learns how the command is doing."""
         self._stop = StopSignal()
 
+    @property
+    def was_told_to_stop(self) -> bool:
+        """Whether a stop signal has arrived, also after `run` has returned."""
+        return self._stop.has_arrived
+
     def run(self) -> ExitReason:
         """Run and restart the command until it is done, is stopped, or has failed too often."""
         self._stop.install_handlers()

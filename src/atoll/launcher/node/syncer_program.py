@@ -24,18 +24,24 @@ from pathlib import Path
 
 from atoll.common.observe.status import load_status
 from atoll.common.protocol import site
+from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.private import replace_private
 from atoll.common.store import StoreError
+from atoll.common.watcher import Watcher
 from atoll.core.outcomes import Refused
 from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.launcher.config.lookup import invite_at
+from atoll.launcher.config.ports import LOOPBACK
 from atoll.launcher.config.run_file import parse
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.attempt import Attempt
 from atoll.launcher.node.endings import RUN_IS_OVER, STOPPED, ExitReason
+from atoll.launcher.node.notifier import Notifier
 from atoll.launcher.node.part import Part, syncers_folder
 from atoll.launcher.node.program import CommandLine
 from atoll.launcher.node.restarts import FailedStart, Restarts
+from atoll.launcher.node.run_events import EventFinder
 from atoll.launcher.node.state import StateFile
 from atoll.launcher.node.supervisor import Supervisor
 from atoll.threads import exit_on_crash, new_thread
@@ -65,7 +71,27 @@ def supervise_syncer(part: Part, home: Path) -> ExitReason:
         new_thread("needless", program.stop_when_unused, on_crash=exit_on_crash).start()
     # Another node would rarely help: a syncer mostly fails because its store is unreachable.
     restarts = Restarts(may_move=False, healthy_s=part.healthy_s)
-    return Supervisor(program, restarts, StateFile(home)).run()
+    supervisor = Supervisor(program, restarts, StateFile(home))
+    if part.keeps_serving or not part.notify:  # with `keeps_serving`, `atoll down` has started it
+        return supervisor.run()
+    finder = EventFinder(part.run, part.name, program.saved_phase())
+    notifier = Notifier(
+        part,
+        home,
+        _own_watcher(part, folder),
+        lambda poll: finder.at_syncer(poll.status, time.monotonic()),
+    )
+    reason = supervisor.run()
+    notifier.close(has_trained=False, has_finished=True, was_stopped=reason == STOPPED)
+    return reason
+
+
+def _own_watcher(part: Part, folder: RunFolder) -> Watcher:
+    """A watcher for the syncer on this machine. It can read the last status after the exit."""
+    invite = invite_at(folder.root)
+    if invite.store:
+        return Watcher(invite)
+    return Watcher(replace(invite, addresses=(Address(LOOPBACK, part.port),)), folder.blobs())
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +129,9 @@ class SyncerProgram:
         # With `keeps_serving`, the syncer is restarted even after the run's end, because `atoll
         # down` has to fetch the model from it.
         has_exited_in_order = attempt.exit_code == 0 or got_stop_signal
-        if has_exited_in_order and not self.part.keeps_serving and self._saved_phase() == ENDED:
+        if has_exited_in_order and not self.part.keeps_serving and self.saved_phase() == ENDED:
             return RUN_IS_OVER
-        if got_stop_signal and self._saved_phase() == SUSPENDED:
+        if got_stop_signal and self.saved_phase() == SUSPENDED:
             return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to go on")
         if got_stop_signal:
             return STOPPED
@@ -122,11 +148,11 @@ class SyncerProgram:
         last_needed_s = time.monotonic()
         while time.monotonic() - last_needed_s < self.part.max_alone_s:
             time.sleep(min(POLL_S, self.part.max_alone_s / 4))
-            if self._saved_phase() not in (ENDED, SUSPENDED):
+            if self.saved_phase() not in (ENDED, SUSPENDED):
                 last_needed_s = time.monotonic()
         os.kill(os.getpid(), signal.SIGTERM)
 
-    def _saved_phase(self) -> str | None:
+    def saved_phase(self) -> str | None:
         """The run's phase in the last status that the syncer has saved; None if unknown."""
         with suppress(StoreError):
             return load_status(self.folder.blobs()).get("phase")

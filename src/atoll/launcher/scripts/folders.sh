@@ -93,16 +93,16 @@ claim_part_folder() {
 set_packages_aside() {
     local aside
     aside=$(realpath "$part").packages
-    if compgen -G "$part/atoll-packages/*-*.files" >/dev/null && mkdir "$aside" 2>/dev/null; then
-        mv "$part/atoll-packages" "$aside" && echo "$aside"
+    if compgen -G "$part/atoll-packages/*-*.files" >/dev/null && [ ! -e "$aside" ]; then
+        mv -T "$part/atoll-packages" "$aside" && echo "$aside"
     fi
 }
 
 take_packages_back() {
     local aside
     aside=$(realpath "$part").packages
-    if [ -d "$aside/atoll-packages" ] && [ ! -e "$part/atoll-packages" ]; then
-        mv "$aside/atoll-packages" "$part" && rmdir "$aside"
+    if [ -d "$aside" ] && [ ! -e "$part/atoll-packages" ]; then
+        mv -T "$aside" "$part/atoll-packages"
     fi
 }
 
@@ -148,6 +148,35 @@ read_field() {
 print_log() {
     if [ -e "$part/log" ]; then
         tail -n "$1" "$part/log"
+    fi
+}
+
+# Replaces the part's copy of the run's folder with standard input (config/run_copy.py).
+save_run_copy() {
+    umask 077
+    cat >"$part/run.json.new" && mv -f "$part/run.json.new" "$part/run.json"
+}
+
+# Prints the name and the copy of each part that has one, each ended by a zero byte.
+print_run_copies() {
+    local part
+    for part in "$run"/*; do
+        if [ -e "$part/run.json" ]; then
+            printf '%s\0' "${part##*/}" "$(head -c 10000000 "$part/run.json" | tr -d '\0')"
+        fi
+    done
+}
+
+# Prints "busy", or else locks the run on this machine until standard input is closed. The lock is a
+# process that is named after the run, so it needs no file, and ends with its owner's connection.
+hold_lock() {
+    local name="atoll-up-lock:$run"
+    exec 9<"$HOME"
+    flock -w 10 9 # only for the moment between looking for the name and taking it
+    if grep -qsxzF -f <(echo "$name") /proc/[0-9]*/cmdline; then
+        echo busy
+    else
+        exec -a "$name" bash -c 'exec 9<&-; echo locked; while read -r _; do :; done'
     fi
 }
 

@@ -32,6 +32,17 @@ list_files_that_are_no_results() {
     list_own_files "$1"
 }
 
+# has_no_results OWN_NAMES
+# Succeeds if the part has no new files besides Atoll's own and its logs (node/notifier.py).
+has_no_results() {
+    local results
+    cd "$part" || return
+    results=$(comm -z -23 \
+        <(list_new_files | cut -zd' ' -f3- | sed -z 's|^|./|' | sort -z) \
+        <({ printf '%s\0' ./log ./standby.log && list_own_files "$1"; } | sort -z) | wc -c)
+    [ "$results" = 0 ]
+}
+
 # print_if_not_empty FOLDER
 # Prints one character if this subfolder has entries. A missing folder counts as empty, but any
 # other error is a failure: an unreadable disk must not look like a lost one.

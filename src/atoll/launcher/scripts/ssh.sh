@@ -41,7 +41,7 @@ start_part() {
 # launch_in_background STAMP [NAME=VALUE...]
 # Runs start.sh in a session of its own, so that it outlives the SSH connection.
 launch_in_background() {
-    cd "$part" && : >ended && : >state.json && echo "$1" >stamp || exit
+    cd "$part" && : >ended && : >state.json && : >asked-to-stop && echo "$1" >stamp || exit
     shift
     env ATOLL_PART="$part" "$@" setsid bash "$part/start.sh" >>log 2>&1 </dev/null &
 }
@@ -50,6 +50,7 @@ launch_in_background() {
 ask_part_to_stop() {
     local pid
     for pid in $(main_processes); do
+        echo yes >"$part/asked-to-stop" # then the machine doesn't announce that it is idle
         kill -- "-$pid" || kill "$pid"
     done 2>/dev/null
     return 0

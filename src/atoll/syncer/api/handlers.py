@@ -25,6 +25,7 @@ from atoll.common.protocol.constants import (
     FINAL_LOSS,
     GIVEN_UP,
     HISTORY,
+    NO_FILES,
     RETIRE,
     REVOKE,
     SETTINGS,
@@ -106,6 +107,7 @@ class Handlers:
             Command("POST", f"{root}/{FINAL_LOSS}", self.final_loss),
             Command("POST", f"{root}/{DONE}", self.done),
             Command("POST", f"{root}/{GIVEN_UP}", self.given_up),
+            Command("POST", f"{root}/{NO_FILES}", self.no_files),
         ]
 
     # ------------------------------------------------------------ status and settings
@@ -238,7 +240,14 @@ class Handlers:
         """Record that `?site=` may evaluate the final model, so that the syncer waits before
         exiting.
         """
-        self._history.final_losses.expect(_trusted_site(call))
+        name = _trusted_site(call)
+        self._history.final_losses.expect(name)
+        self._history.past.sites_without_files.discard(name)  # its command is running again
+        return Result(202)
+
+    async def no_files(self, call: Call) -> Result:
+        """Record that the command of `?site=` has ended, and has written no files."""
+        self._history.past.sites_without_files.add(_trusted_site(call))
         return Result(202)
 
     async def final_loss(self, call: Call) -> Result:

@@ -118,6 +118,8 @@ class Past(msgspec.Struct):
     """Each change of what a learner was doing."""
     lost: dict[str, Lost] = {}
     """The learners that were lost, and haven't been merged since."""
+    sites_without_files: set[str] = set()
+    """The sites whose commands have ended without writing files. `atoll down` doesn't need them."""
 
 
 def load_history(blobs: Blobs) -> Past:

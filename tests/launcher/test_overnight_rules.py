@@ -1,0 +1,226 @@
+"""The rules for pasted `ssh` commands, events, standbys and copies of the run's folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import pytest
+
+from atoll.common.observe.status import Status
+from atoll.common.protocol.addresses import Address
+from atoll.common.watcher import Poll
+from atoll.core.settings import SettingsError
+from atoll.launcher import model_search
+from atoll.launcher.catch_up import catch_up
+from atoll.launcher.config.run_copy import RunCopy, next_copy
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import sites_in
+from atoll.launcher.config.ssh_command import read_place
+from atoll.launcher.engines import engine_at
+from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.engines.ssh import Ssh
+from atoll.launcher.found_run import FoundRun
+from atoll.launcher.health import with_restarts_noted
+from atoll.launcher.log_search import LogResult
+from atoll.launcher.model.parameters import Parameters
+from atoll.launcher.node import notifier
+from atoll.launcher.node.last_error import last_error_in
+from atoll.launcher.node.part import PartState
+from atoll.launcher.node.run_events import EventFinder, IdleMachine, RunEvent
+from atoll.launcher.node.state import NodeState
+from atoll.tensors import Layout
+
+A, B = "ssh://a", "ssh://b"
+FILE = sites_in({"launch": {"command": "train"}, "site": [{"name": "a", "on": A}]}, "reef")
+
+
+@pytest.mark.parametrize(
+    ("text", "place", "options", "args"),
+    [
+        ("ssh -p 40001 root@host -i /key", "ssh://root@host:40001", ("-i", "/key"), ""),
+        ("ssh -p22 -l me -J gate box --lr 2", "ssh://me@box:22", ("-J", "gate"), "--lr 2"),
+        ("ssh box -L 8080:localhost:8080 -- -b 'a b'", "ssh://box", (), "-b 'a b'"),
+        ("ssh box lr=2", "ssh://box", (), "lr=2"),
+        ("ssh://box --lr 2", "ssh://box", (), "--lr 2"),
+    ],
+)
+def test_pasted_ssh_command_is_read(text: str, place: str, options: Any, args: str) -> None:
+    found = read_place(text)
+    assert found == (place, options, args)
+    assert read_place(found.without_args) == (place, options, "")
+
+
+@pytest.mark.parametrize("text", ["ssh -oProxyCommand=x box", "ssh box -i", "ssh -p 22"])
+def test_other_ssh_commands_are_refused(text: str) -> None:
+    with pytest.raises(SettingsError):
+        read_place(text)
+
+
+def test_rescue_takes_the_newest_of_several_copies(tmp_path: Path) -> None:
+    run = FoundRun("reef", RunFolder(tmp_path))
+    for name, saved_s in {"a": 2000, "b": 3000, "c": 1000}.items():
+        file = tmp_path / f"learners/{name}/{name}.0.model/0.safetensors"
+        file.parent.mkdir(parents=True)
+        file.touch()
+        os.utime(file, (saved_s, saved_s))
+        run.parts_by_place.setdefault("here", {})[name] = PartState("stopped")
+
+    def read(copy: Any) -> Parameters:
+        return Parameters(
+            "reef", cast(Layout, None), {}, (), source=copy.site, files=cast(Any, None)
+        )
+
+    found = model_search._from_newest_copy(run, LogResult(), read, say=print)
+    assert found is not None and found.source == "b"
+
+
+def test_site_that_keeps_crashing_shows_its_latest_error() -> None:
+    log = "OSError: old\nstarting it again\nTraceback:\n  x\nEOFError: half a file\n"
+    log += "torch.distributed.ChildFailedError: \nbye\n"
+    node = NodeState("restarting", num_crashes=2, last_error=last_error_in(log))
+    status = cast(Status, {"health": {"why": ""}, "missing": ["a"]})
+    shown = with_restarts_noted(status, {"a": PartState("running", node=node)}, "repeat")
+    assert shown["health"]["why"].endswith(": EOFError: half a file")
+
+
+# ---------------------------------------------------------------- events
+
+
+def test_each_loss_and_each_rest_is_announced_once() -> None:
+    finder = EventFinder("reef", "syncer", phase="suspended")
+
+    def kinds(now_s: float, **status: Any) -> list[str]:
+        return [event.event for event in finder.at_syncer(cast(Status, status), now_s)]
+
+    assert kinds(0, phase="suspended") == [], "the user is just resuming it"
+    assert kinds(10, phase="training", missing=["a"]) == kinds(30, phase="training") == []
+    assert kinds(40, phase="training", missing=["a"]) == []
+    assert kinds(80, phase="training", missing=["a"]) == []
+    assert kinds(100, phase="training", missing=["a"]) == ["site_lost"]
+    assert kinds(200, phase="training", missing=["a"]) == []
+    assert kinds(300, phase="suspended") + kinds(301, phase="suspended") == ["suspended"]
+    assert kinds(400, phase="ended", outcome="complete") == ["ended"]
+
+
+ENDED, TRAINING = Poll({"phase": "ended"}), Poll({"phase": "training", "shares_data": True})
+LOST = Poll(TRAINING.status, why="no route", silent_s=1800)
+
+
+@pytest.mark.parametrize(
+    ("facts", "why_not"),
+    [
+        ({}, None),
+        ({"has_syncer": True}, "has_only_model"),
+        ({"has_syncer": True, "has_store": True}, None),
+        ({"has_files": True}, "has_only_files"),
+        ({"has_other_run": True}, "is_needed"),
+        ({"poll": TRAINING, "has_finished": False}, None),
+        ({"poll": Poll({"phase": "training"}), "has_finished": False}, "is_needed"),
+        ({"poll": LOST, "has_finished": False}, "has_only_model"),
+        ({"poll": LOST, "has_finished": False, "has_store": True}, None),
+    ],
+)
+def test_machine_is_only_safe_to_switch_off_if_nothing_is_lost(
+    facts: dict[str, Any], why_not: str | None
+) -> None:
+    event = IdleMachine("box", ENDED, True, False, False, False, False)._replace(**facts).event("r")
+    names = ("is_needed", "has_only_model", "has_only_files")
+    assert [name for name in names if getattr(event, name)] == [why_not] * bool(why_not)
+    assert event.is_safe_to_switch_off == (why_not is None)
+
+
+def test_event_is_never_code_and_a_bad_command_is_tried_three_times(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(notifier, "time", SimpleNamespace(sleep=lambda _: None))
+    text = '\'; touch hacked; "$(touch hacked)" `touch hacked`'
+    event = RunEvent("site_lost", "reef", text, site="a")
+    notifier.announce('cat >>json; echo "$ATOLL_MESSAGE" >text; echo secret-url; false', event)
+    assert [json.loads(line)["text"] for line in Path("json").read_text().splitlines()] == [
+        text
+    ] * 3
+    assert Path("text").read_text().strip() == text and not Path("hacked").exists()
+    assert "secret-url" not in caplog.text
+
+    monkeypatch.setattr(notifier, "LIMIT_S", 0.05)
+    began_s = time.monotonic()
+    notifier.announce("sleep 200", event)
+    assert time.monotonic() - began_s < 200 and caplog.text.count("hasn't ended") == 3
+
+
+# ---------------------------------------------------------------- a second laptop
+
+
+class Laptops:
+    """The first laptop has started a run at A and B. `copies` is what the machines have."""
+
+    def __init__(self, root: Path) -> None:
+        self.first, self.second = RunFolder(root / "first"), RunFolder(root / "second")
+        self.copies: dict[str, dict[str, RunCopy]] = {}
+        self.asked: set[str] = set()
+        self.said: list[str] = []
+        self.start(syncer_place=A)
+
+    def start(self, syncer_place: str) -> None:
+        self.first.create_keys("reef", [Address("127.0.0.1", 1)], has_tls=False)
+        self.first.save_settings(FILE.syncer_settings())
+        self.first.places_file.parent.mkdir(exist_ok=True)
+        self.first.places_file.write_text(json.dumps([["syncer", syncer_place], ["b", B]]))
+        copy = next_copy(self.first, syncer_place)
+        self.copies[B] = {"b": msgspec.structs.replace(copy, files={})}
+        self.copies.setdefault(syncer_place, {})["syncer"] = copy
+
+    def catch_up(self, *places: str) -> None:
+        catch_up("reef", self.second, places, "", self.said.append)
+
+
+@pytest.fixture
+def laptops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Laptops:
+    made = Laptops(tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+    def read(engine: Ssh) -> dict[str, RunCopy]:
+        made.asked.add(engine.on)
+        return made.copies.get(engine.on, {})
+
+    monkeypatch.setattr(Ssh, "read_run_copies", read)
+    return made
+
+
+def test_second_laptop_only_contacts_the_places_that_the_user_names(laptops: Laptops) -> None:
+    laptops.catch_up(A)
+    laptops.catch_up()
+    assert laptops.second.run_id == laptops.first.run_id and laptops.asked == {A}
+    with pytest.raises(EngineError, match="--site ssh://b"):
+        engine_at(B, "reef", laptops.second).states()
+    laptops.catch_up(B)
+    assert not laptops.second.unconfirmed_places
+
+
+@pytest.mark.parametrize("places", [(A, "ssh://c"), ("ssh://c", A)])
+def test_newer_generation_wins_although_the_old_one_has_more_revisions(
+    laptops: Laptops, places: tuple[str, ...]
+) -> None:
+    laptops.copies[A]["syncer"] = msgspec.structs.replace(laptops.copies[A]["syncer"], revision=99)
+    laptops.first.reset_for_new_id()
+    laptops.start(syncer_place="ssh://c")
+    with pytest.raises(SettingsError, match="--site ssh://c"):
+        laptops.catch_up(A, B)
+    laptops.catch_up(*places)
+    assert laptops.second.run_ids == laptops.first.run_ids
+    assert any(line.startswith(A) for line in laptops.said)
+
+
+def test_copy_cannot_write_other_files_or_bring_ssh_options(laptops: Laptops) -> None:
+    files = laptops.copies[A]["syncer"].files
+    evil = ["../evil", "up/ssh-options.json", "reef.toml", "learners/../revoked", "/tmp/evil"]
+    files.update(dict.fromkeys(evil, "{}"))
+    laptops.catch_up(A)
+    assert laptops.second.run_id and not any((laptops.second.root / name).exists() for name in evil)
