@@ -100,7 +100,7 @@ IN_RUN_FOLDER = (
     # up/: the records of `atoll up`, and in up/here/ the parts that run on this machine
     "up/" + _with_drafts(r"places\.json|left-off\.json|experiment\.json|relay\.json|relay\.lock"),
     "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json"),
-    "up/" + _with_drafts(r"ssh-options\.json|unconfirmed\.json|revision"),
+    "up/" + _with_drafts(r"ssh-options\.json|unconfirmed\.json|revision|earlier-proofs"),
     r"up/claims/[0-9a-f]{64}(\.wrote)?",
     r"up/folders/[^/]+/[^/]+\.folder",
     *_below("up/here/[^/]+", IN_PART),

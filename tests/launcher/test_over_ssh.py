@@ -257,7 +257,7 @@ def test_ctrl_c_during_a_move_loses_nothing(
     config = (boxes / "config").read_text()
     (boxes / "config").write_text(config.replace("Host a\n", "Host gone\n"))
 
-    moves = ("up", "--setup", SETUP, "--site", "ssh://b", "--continue", *training)
+    moves = ("up", "--setup", SETUP, "--site", "ssh://b", "--rescue", *training)
     for inside in (
         "atoll.launcher.model.export.write_verified",
         "atoll.launcher.config.run_folder.delete_own",
@@ -269,6 +269,9 @@ def test_ctrl_c_during_a_move_loses_nothing(
     assert command(*moves) == 0
     assert steps_merged(capsys)["merged_steps"] > merged
 
-    (boxes / "config").write_text(config)  # the machine is back, and `down` clears it
+    (boxes / "config").write_text(
+        config
+    )  # the machine is back, with the run from before the rescue
     assert command("down", "reef") == 0
-    assert Path("reef-output/a/metrics.json").exists()
+    assert Path("reef-output/a/metrics.json").exists() and (boxes / "a/.atoll/reef/syncer").exists()
+    assert command("down", "reef", "--site", "ssh://a", "--site", "ssh://b", "--discard") == 0

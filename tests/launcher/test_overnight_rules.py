@@ -52,8 +52,8 @@ FILE = sites_in({"launch": {"command": "train"}, "site": [{"name": "a", "on": A}
 )
 def test_pasted_ssh_command_is_read(text: str, place: str, options: Any, args: str) -> None:
     found = read_place(text)
-    assert found == (place, options, args)
     assert read_place(found.without_args) == (place, options, "")
+    assert found == (place, options, args)
 
 
 @pytest.mark.parametrize("text", ["ssh -oProxyCommand=x box", "ssh box -i", "ssh -p 22"])
@@ -120,16 +120,18 @@ LOST = Poll(TRAINING.status, why="no route", silent_s=1800)
         ({"has_syncer": True, "has_store": True}, None),
         ({"has_files": True}, "has_only_files"),
         ({"has_other_run": True}, "is_needed"),
-        ({"poll": TRAINING, "has_finished": False}, None),
-        ({"poll": Poll({"phase": "training"}), "has_finished": False}, "is_needed"),
-        ({"poll": LOST, "has_finished": False}, "has_only_model"),
-        ({"poll": LOST, "has_finished": False, "has_store": True}, None),
+        ({"poll": TRAINING}, None),
+        ({"poll": Poll({"phase": "training"})}, "is_needed"),
+        ({"poll": LOST}, "has_only_model"),
+        ({"poll": LOST, "has_store": True}, None),
     ],
 )
 def test_machine_is_only_safe_to_switch_off_if_nothing_is_lost(
     facts: dict[str, Any], why_not: str | None
 ) -> None:
-    event = IdleMachine("box", ENDED, True, False, False, False, False)._replace(**facts).event("r")
+    event = (
+        IdleMachine("box", ENDED, ["a"], False, False, False, False)._replace(**facts).event("r")
+    )
     names = ("is_needed", "has_only_model", "has_only_files")
     assert [name for name in names if getattr(event, name)] == [why_not] * bool(why_not)
     assert event.is_safe_to_switch_off == (why_not is None)
@@ -224,3 +226,17 @@ def test_copy_cannot_write_other_files_or_bring_ssh_options(laptops: Laptops) ->
     files.update(dict.fromkeys(evil, "{}"))
     laptops.catch_up(A)
     assert laptops.second.run_id and not any((laptops.second.root / name).exists() for name in evil)
+
+
+def test_site_cannot_pose_as_a_newer_generation(laptops: Laptops) -> None:
+    laptops.catch_up(A, B)
+    run_id = laptops.second.run_id
+    laptops.first.reset_for_new_id()
+    laptops.start(syncer_place=B)
+    real = laptops.copies[B]["syncer"]
+    laptops.copies[B] = {"syncer": msgspec.structs.replace(real, earlier_proofs=("guess",))}
+    laptops.catch_up()
+    assert laptops.second.run_id == run_id
+    laptops.copies[B] = {"syncer": real}
+    laptops.catch_up()
+    assert laptops.second.run_id == laptops.first.run_id != run_id

@@ -194,7 +194,8 @@ def test_survivor_tells_the_user_and_a_second_laptop_finishes_the_rescued_run(
         assert "ssh://root@a keeps the run from before its rescue" in said
         assert_is_one_machines_model(lab, least_read=0.9)
         assert [*lab.folder.glob("a/.atoll/reef/syncer/run-*/state/reef/log/*")]
-        lab.assert_clean("laptop2", "b", "d")
+        lab.assert_clean("laptop2", "d")
+        assert not (lab.folder / "b/.atoll").exists()  # its sshd still waits on c's dead tunnel
 
 
 def test_machine_is_switched_off_once_it_is_safe_and_two_laptops_start_one_run(

@@ -23,7 +23,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_copy import RunCopy
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.earlier_model import refuse_replaced_syncer
+from atoll.launcher.earlier_model import fetched_from
 from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.placement import left_off_in, recorded_places
 from atoll.launcher.places import Places, in_parallel
@@ -61,7 +61,9 @@ def catch_up(
     outdated = {e.place for e in found if e.name == SYNCER and len(e.copy.run_ids) < generation}
     for place in sorted(outdated):
         say(f"{place} still has the run from before a rescue. The newer run is used")
-    if newest.copy.age <= own_age:
+    # A machine may be left over from a run whose model `atoll down` has fetched on this one.
+    was_taken_down = not folder.run_ids and fetched_from(newest.copy.run_ids[-1:])
+    if newest.copy.age <= own_age or was_taken_down:
         return
     if not newest.copy.files:
         option = f"--site {quote(printable(newest.copy.syncer_place))}"
@@ -128,25 +130,30 @@ def _copies_of_this_run(run: str, folder: RunFolder, places: Iterable[str]) -> l
     if len(first_ids) > 1:
         where = ", ".join(dict.fromkeys(each.place for each in found))
         raise SettingsError(f"{where} have different runs named {run!r}: name only one's places")
-    return [each for each in found if each.copy.run_ids[0] in first_ids]
+    ours = [each for each in found if each.copy.run_ids[0] in first_ids]
+    return [each for each in ours if not _is_forged(each.copy, folder)]
+
+
+def _is_forged(copy: RunCopy, folder: RunFolder) -> bool:
+    """Whether a copy would replace the folder's keys, although its maker didn't have them."""
+    if not folder.secret.exists() or len(copy.run_ids) < len(folder.run_ids):
+        return False
+    if len(copy.run_ids) > len(folder.run_ids):
+        return folder.proof not in copy.earlier_proofs
+    return bool(copy.files) and copy.files.get("keys/secret") != folder.secret.read_text()
 
 
 def _check(run: str, folder: RunFolder, found: FoundCopy, named_store: str) -> None:
     """Raise unless a copy with the run's keys may replace what the folder has."""
     copy = found.copy
     invite = invite_in(copy.files.get(INVITE, "").encode(), Path(found.place))
-    is_same_generation = folder.run_id == invite.run_id
-    has_other_secret = (
-        is_same_generation and copy.files.get("keys/secret") != folder.secret.read_text()
-    )
-    if (invite.run, invite.run_id) != (run, copy.run_ids[-1]) or has_other_secret:
+    if (invite.run, invite.run_id) != (run, copy.run_ids[-1]):
         raise SettingsError(f"{found.place} has false records of the run: don't trust that machine")
     if invite.store not in ("", named_store, folder.store):
         option = f"--at {quote(printable(invite.store.rpartition('/')[0]))}"
         raise SettingsError(
             f"the run is in a store. If that is yours, add it to this command: {option}"
         )
-    refuse_replaced_syncer(invite.run_id)
 
 
 def _use_own_address(folder: RunFolder, found: FoundCopy, trusted: set[str]) -> None:

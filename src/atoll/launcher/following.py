@@ -45,7 +45,7 @@ class Following:
         self._reported_exits: set[tuple[str, int]] = set()
         """Each site whose exit the syncer has been told about, with the syncer's epoch then."""
         self._had_standby = False
-        """Whether any site has been ready to take over as the syncer."""
+        """Whether a site is ready to take over as the syncer, or was until the run's end."""
         self._idle_since_s = math.inf
         """Since when there has been no site to wait for; infinite while there is one."""
 
@@ -69,8 +69,10 @@ class Following:
         known = self.known
         syncer = known.state_of(SYNCER)
         yield from self.notices.of_takeover(known.sites)
-        self._had_standby |= any(site.is_standby for site in known.sites.values())
+        has_standby = any(site.is_standby for site in known.sites.values())
+        self._had_standby = has_standby or (self._had_standby and known.has_ended)
         if self._had_standby and not syncer.is_active:  # the run has, or will get, another syncer
+            yield from self.notices.of_crash(SYNCER, syncer)
             return
         if syncer.phase == "failed" and not known.is_suspended:
             yield Fail(SYNCER)

@@ -104,6 +104,7 @@ class Preparation:
         syncer_place, why_log_is_lost, why_not_first = place_syncer(self._survey, request.file)
         if syncer_place in self._survey.answered:
             lock.enter_context(self._places[syncer_place].locked())
+            self._refuse_outdated_folder(syncer_place)
         settings = self._build_parts(syncer_place)
         self._check_places_and_drop_failed()
         # If only a site's place has failed, a new run goes on to install on the other machines,
@@ -124,6 +125,15 @@ class Preparation:
         if why_not_first:
             self._say(SYNCER, f"goes to {syncer_place}, because {why_not_first}")
         self._write_folder_and_add_keys(settings)
+
+    def _refuse_outdated_folder(self, syncer_place: str) -> None:
+        """Raise if another laptop has changed the run between `catch_up` and taking the lock."""
+        folder = self._folder
+        copy = self._places[syncer_place].read_run_copies().get(SYNCER)
+        if copy and list(copy.run_ids) == folder.run_ids and copy.revision > folder.revision:
+            raise EngineError(
+                f"another `atoll up` has just changed the run: {self._request.repeat}"
+            )
 
     def _rescue_run(self) -> None:
         """Stop the sites, fetch the newest copy of the model, and drop the run's ID and keys."""

@@ -28,7 +28,8 @@ RUN_COPY = "run.json"
 _NAME = r"\w[\w@.:-]*"
 _is_copied = re.compile(
     r"run\.invite|run\.toml|keys/(secret|tunnel|server\.pem|server\.key)"
-    r"|up/(places\.json|left-off\.json|experiment\.json|earlier-account\.json|earlier-ids|has-run)"
+    r"|up/(places\.json|left-off\.json|experiment\.json|earlier-account\.json|has-run)"
+    r"|up/earlier-(ids|proofs)"
     rf"|up/folders/{_NAME}/{_NAME}\.folder|learners/{_NAME}/(run\.invite|revoked)",
     re.ASCII,
 ).fullmatch
@@ -42,6 +43,8 @@ class RunCopy(msgspec.Struct, frozen=True):
     revision: int
     """Rises with each `atoll up`."""
     syncer_place: str
+    earlier_proofs: tuple[str, ...]
+    """See `RunFolder.proof`."""
     files: dict[str, str] = {}
     """The contents of the folder's files, by their paths."""
     is_standby: bool = False
@@ -76,7 +79,8 @@ def next_copy(folder: RunFolder, syncer_place: str) -> RunCopy:
         str(path.relative_to(folder.root)): path.read_text(encoding="utf-8")
         for path in _copied_files(folder)
     }
-    return RunCopy(tuple(folder.run_ids), folder.revision, syncer_place, files)
+    proofs = tuple(folder.earlier_proofs)
+    return RunCopy(tuple(folder.run_ids), folder.revision, syncer_place, proofs, files)
 
 
 def _copied_files(folder: RunFolder) -> Iterator[Path]:

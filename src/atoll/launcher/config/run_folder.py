@@ -29,6 +29,7 @@ A run's folder goes through these calls:
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -289,12 +290,28 @@ class RunFolder:
         """All IDs that the run has had, the oldest first."""
         return [*self.earlier_ids, *filter(None, [self.run_id])]
 
+    @property
+    def proof(self) -> str:
+        """A value that only a holder of the run's secret can compute. A rescue reveals it, to show
+        other laptops that the new generation follows this one.
+        """
+        return hashlib.sha256(b"rescued " + self.secret.read_bytes()).hexdigest()
+
+    @property
+    def earlier_proofs(self) -> list[str]:
+        """The `proof` of each earlier generation."""
+        path = self.root / "up" / "earlier-proofs"
+        return path.read_text(encoding="utf-8").split() if path.exists() else []
+
     def reset_for_new_id(self) -> None:
         """Delete the run's keys and settings, so that `create_keys` can give the run a new ID.
 
         The old ID is first added to `earlier_ids`. So if `run_id in earlier_ids`, this call was
         interrupted and has to be repeated.
         """
+        if self.secret.exists():
+            proofs = dict.fromkeys([*self.earlier_proofs, self.proof])
+            write_whole(self.root / "up" / "earlier-proofs", "\n".join(proofs))
         write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
         delete_own(self.root, TIED_TO_RUN_ID)
         delete_file(self.invite)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from shlex import quote
@@ -27,8 +28,9 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines.calls import CALL_S, CommandError, EngineError, call, last_line
 from atoll.launcher.engines.chosen_folders import ChosenFolders
-from atoll.launcher.node.tunnel import SSH
+from atoll.launcher.node.tunnel import BEAT_S, SSH
 from atoll.launcher.scripts import function_call, one_line
+from atoll.threads import exit_on_crash, new_thread
 
 BEGIN = "--- atoll ---"
 """Printed before our code runs. Earlier output is from the user's login scripts, and is dropped."""
@@ -96,8 +98,8 @@ class Shell:
 
     @contextmanager
     def held_open(self, code: str) -> Iterator[str]:
-        """Start Bash code, and yield the first line that it prints; empty if it fails. Its input
-        stays open until the block ends, or until this process dies.
+        """Start Bash code, and yield the first line that it prints; empty if it fails. Until the
+        block ends, the code gets a line of input every `BEAT_S`.
         """
         pipe = subprocess.PIPE
         with subprocess.Popen(
@@ -108,7 +110,19 @@ class Shell:
             with suppress(BrokenPipeError):
                 process.stdin.write(self._input(code, name="", data=b""))
             has_begun = any(line == f"{BEGIN}\n".encode() for line in process.stdout)
-            yield process.stdout.readline().decode(errors="replace").strip() if has_begun else ""
+            first_line = process.stdout.readline() if has_begun else b""
+            is_over, stdin = threading.Event(), process.stdin
+
+            def beat() -> None:
+                with suppress(OSError, ValueError):  # the connection has failed, or is closed
+                    while not is_over.wait(BEAT_S):
+                        stdin.write(b"\n")
+
+            new_thread("lock", beat, on_crash=exit_on_crash).start()
+            try:
+                yield first_line.decode(errors="replace").strip()
+            finally:
+                is_over.set()
 
     @property
     def _command(self) -> list[str]:

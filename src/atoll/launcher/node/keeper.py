@@ -143,7 +143,6 @@ class _SiteNode:
             self._standby.close()
         notifier.close(
             has_trained=state_file.state.has_stepped,
-            has_finished=reason.code == 0,
             was_stopped=reason.code == site.TOLD_TO_STOP,
         )
         return reason
@@ -234,8 +233,9 @@ class _SiteNode:
         reason = watchdog_reasons[0] if watchdog_reasons else reason
         self.report_exit(reason)
         self._tell_if_given_up(reason)
-        # The watchdog's own signal doesn't count: only the command has to stop for it.
-        self._stay_for_standby(reason, lambda: supervisor.was_told_to_stop and not watchdog_reasons)
+        if watchdog_reasons:  # its signal was only meant for the command
+            supervisor.forget_stop()
+        self._stay_for_standby(reason, lambda: supervisor.was_told_to_stop)
         return reason
 
     def _tell_if_given_up(self, reason: ExitReason) -> None:

@@ -124,7 +124,7 @@ class Notifier:
             for event in events:
                 announce(self._part.notify, event)
 
-    def close(self, has_trained: bool, has_finished: bool, was_stopped: bool) -> None:
+    def close(self, has_trained: bool, was_stopped: bool) -> None:
         """Announce the last events, and that the machine is idle if this was its last part.
 
         It isn't idle while the user is at work there: if `atoll up` or `down` has stopped the part,
@@ -138,7 +138,7 @@ class Notifier:
         was_asked = asked_to_stop.exists() and asked_to_stop.stat().st_size > 0
         has_begun = (has_trained or is_at_rest(status)) and not status.get("stopped_why")
         if self._is_last_part() and has_begun and not (was_stopped or was_asked):
-            announce(self._part.notify, self._idle_machine(has_finished).event(self._part.run))
+            announce(self._part.notify, self._idle_machine().event(self._part.run))
 
     def _is_last_part(self) -> bool:
         """Give up this part's lock, and return whether no other part holds one."""
@@ -153,14 +153,14 @@ class Notifier:
             os.close(self._machine_lock)
         return True
 
-    def _idle_machine(self, has_finished: bool) -> IdleMachine:
+    def _idle_machine(self) -> IdleMachine:
         run_folder = self._home.parent  # ~/.atoll/RUN, with a folder for each part
         names = [path.parent.name for path in run_folder.glob(f"*/{PART}")]
         runs = {path.parents[1] for path in run_folder.parent.glob(f"*/*/{PART}")}
         return IdleMachine(
             name=socket.gethostname(),
             poll=self._last_poll,
-            has_finished=has_finished,
+            sites=[name for name in names if name != SYNCER],
             has_store=self._part.has_store,
             has_syncer=SYNCER in names,
             has_files=any(has_results(run_folder / name) for name in names),

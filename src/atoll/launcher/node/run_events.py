@@ -103,8 +103,8 @@ class IdleMachine(NamedTuple):
     """The machine's host name."""
     poll: Poll
     """The last poll of the syncer."""
-    has_finished: bool
-    """Whether that part has done all its work."""
+    sites: list[str]
+    """The run's sites on this machine."""
     has_store: bool
     has_syncer: bool
     has_files: bool
@@ -116,9 +116,10 @@ class IdleMachine(NamedTuple):
         status = self.poll.status
         has_ended = status.get("phase") == ENDED
         keeps_log = self.has_syncer and not self.has_store
-        has_own_data = not (self.has_finished or status.get("shares_data"))
+        has_finished = {*self.sites} <= {*status.get("finished", ())}
+        has_own_data = not (has_finished or status.get("shares_data"))
         is_needed = self.has_other_run or (not has_ended and (keeps_log or has_own_data))
-        is_syncer_lost = not (self.poll.answers or is_at_rest(status) or self.has_finished)
+        is_syncer_lost = not (self.poll.answers or is_at_rest(status))
         has_only_model = keeps_log or (is_syncer_lost and not self.has_store)
         reasons = {
             "another run uses it": self.has_other_run,

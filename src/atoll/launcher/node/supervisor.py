@@ -48,6 +48,11 @@ class Supervisor:
         """Whether a stop signal has arrived, also after `run` has returned."""
         return self._stop.has_arrived
 
+    def forget_stop(self) -> None:
+        """Wait for a new stop signal. Only the main thread may call this."""
+        self._stop = StopSignal()
+        self._stop.install_handlers()
+
     def run(self) -> ExitReason:
         """Run and restart the command until it is done, is stopped, or has failed too often."""
         self._stop.install_handlers()

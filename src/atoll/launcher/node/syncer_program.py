@@ -82,7 +82,7 @@ def supervise_syncer(part: Part, home: Path) -> ExitReason:
         lambda poll: finder.at_syncer(poll.status, time.monotonic()),
     )
     reason = supervisor.run()
-    notifier.close(has_trained=False, has_finished=True, was_stopped=reason == STOPPED)
+    notifier.close(has_trained=False, was_stopped=reason == STOPPED)
     return reason
 
 

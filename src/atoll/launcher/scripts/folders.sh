@@ -167,8 +167,8 @@ print_run_copies() {
     done
 }
 
-# Prints "busy", or else locks the run on this machine until standard input is closed. The lock is a
-# process that is named after the run, so it needs no file, and ends with its owner's connection.
+# Prints "busy", or else locks the run on this machine while lines arrive on standard input. The
+# lock is a process that is named after the run, so it needs no file, and can't be left behind.
 hold_lock() {
     local name="atoll-up-lock:$run"
     exec 9<"$HOME"
@@ -176,7 +176,7 @@ hold_lock() {
     if grep -qsxzF -f <(echo "$name") /proc/[0-9]*/cmdline; then
         echo busy
     else
-        exec -a "$name" bash -c 'exec 9<&-; echo locked; while read -r _; do :; done'
+        exec -a "$name" bash -c 'exec 9<&-; echo locked; while read -rt 120 _; do :; done'
     fi
 }
 
