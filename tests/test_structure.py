@@ -104,6 +104,7 @@ READERS_OF_FOREIGN_TEXT = {
     "launcher/engines/shell.py": "the output of ssh",
     "launcher/engines/sky.py": "the output of sky",
     "launcher/log_excerpts.py": "a command's log, from which it picks the lines to show",
+    "launcher/node/last_error.py": "a command's log, from which it picks the error to show",
     "learner/distributed/ranks.py": "the errors of torch.distributed",
     "syncer/merger/on_ray.py": "the errors of Ray",
     "demo/device_trial.py": "the errors of torch",
