@@ -214,7 +214,7 @@ def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
     up("--detach", 3000, patience=0)
     wait_until(lambda: user.status()["merged_steps"] > 1500, "half of the run")
     user.lab["a"].root("pkill -KILL -u u; sleep 1; rm -rf /home/u/.atoll")
-    said = up("--continue", 3000, patience=0, rate=0)  # so that it can't learn the task again
+    said = up("--continue --rescue", 3000, patience=0, rate=0)  # it mustn't learn the task again
     assert 25 < int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
     assert "the run's data is trained" in said
 

@@ -156,7 +156,7 @@ def test_syncer_moves_with_a_store_and_its_old_machine_cannot_take_it_back(lab: 
     # The old machine boots, and starts its syncer as cron would.
     lab.boot("a")
     lab.set_online("a", True)
-    said = lab.run("a", "bash .atoll/reef/syncer/start.sh 2>&1 || true")
+    said = lab.run("a", "env -u PYTHONPATH bash .atoll/reef/syncer/start.sh 2>&1 || true")
     assert (
         "has moved the run's syncer" in said and status()["syncer_epoch"] == before["syncer_epoch"]
     )
