@@ -19,14 +19,16 @@ import signal
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 
 import soft_gpu
 from trainers import table
 from trainers.environments import installed
 from trainers.play import INPUTS, BrokenRowError, Player
 from trainers.row import HERE, Row, all_rows
-from trainers.verdict import judge
+from trainers.verdict import LEAST_SHARE, judge
 
 TABLE_SITES = 2
 GET_SCRIPTS = (
@@ -75,6 +77,25 @@ def tune(player: Player) -> bool:
     return min(losses, key=losses.__getitem__) == rate
 
 
+def compare_seeds(player: Player, num_sites: int) -> bool:
+    """Whether the sites keep enough of one machine's gain, as a mean over the row's seeds."""
+    gains: dict[str, list[float]] = {"one machine": [], "sites on time": [], "one site late": []}
+    for seed in range(player.row.num_seeds):
+        seeded = replace(player, seed=seed)
+        alone = seeded.alone(player.row.rate)
+        gains["one machine"].append(alone.untrained_loss - alone.loss)
+        for case, late_site in (("sites on time", None), ("one site late", seed % num_sites)):
+            together = seeded.together(num_sites, late_site)
+            if together.export_loss is None:
+                raise BrokenRowError(f"seed {seed}, {case}: {together.trouble}")
+            gains[case].append(alone.untrained_loss - together.export_loss)
+        print(f"  seed {seed}:", ", ".join(f"{case} {gains[case][-1]:.3f}" for case in gains))
+    for case, values in gains.items():
+        shares = [value / fmean(gains["one machine"]) for value in values]
+        print(f"  {case}: {min(shares):.0%} to {max(shares):.0%}, mean {fmean(shares):.0%}")
+    return min(map(fmean, gains.values())) >= LEAST_SHARE * fmean(gains["one machine"])
+
+
 def lacks_script(row: Row, scripts: Path | None) -> bool:
     return row.script is not None and not (scripts and (scripts / row.script).exists())
 
@@ -89,6 +110,8 @@ def try_row(row: Row, options: argparse.Namespace) -> bool:
     player = Player(row, installed(row, options.newest), options.scripts)
     if options.tune:
         return tune(player)
+    if row.num_seeds:
+        return compare_seeds(player, options.sites)
     print("  training alone")
     alone = player.alone(row.rate)
     if not any(any(process.rates) for process in alone.received.processes):
@@ -97,7 +120,7 @@ def try_row(row: Row, options: argparse.Namespace) -> bool:
         raise BrokenRowError(f"one machine hardly learns: {alone.untrained_loss} -> {alone.loss}")
     print(f"  training at {options.sites} sites")
     if row.needs:
-        first_try = player.together(options.sites, late_site=None)
+        first_try = player.together(options.sites, late_site=None, is_advised=False)
         has_advice = not row.advice or row.advice.says in (first_try.trouble or "")
         if judge(alone, first_try)[0] != "stops with advice" or not has_advice:
             raise BrokenRowError(f"it isn't stopped with the right advice: {first_try.trouble}")

@@ -51,6 +51,8 @@ class Player:
     row: Row
     environment: Environment
     scripts: Path | None
+    seed: int = 0
+    """Replaces `{seed}` in the row's command."""
 
     def alone(self, rate: float) -> Alone:
         """One machine's run doesn't depend on Atoll, so it is only repeated if the row changes."""
@@ -68,11 +70,13 @@ class Player:
         before, after = json.loads((folder / "losses.json").read_text()).values()
         return Alone(self._received(folder), fmean(before), fmean(after), _noise(before, after))
 
-    def together(self, num_sites: int, late_site: int | None) -> Together:
-        """With a `late_site`, this is the real trial: the user has followed Atoll's advice, that
-        site starts late, and another may be killed. Without, it is the user's first try.
+    def together(self, num_sites: int, late_site: int | None, is_advised: bool = True) -> Together:
+        """Run the row under `atoll up`. The site with the index `late_site` starts late.
+
+        With `is_advised`, the user has followed Atoll's advice, and a site may be killed.
+        Without, it is the user's first try.
         """
-        row, is_advised = self.row, late_site is not None
+        row = self.row
         folder = self._folder(f"{num_sites}-sites" + ("" if is_advised else "-first-try"))
         self._prepare(folder)
         if is_advised and row.advice and row.advice.edit:
@@ -80,7 +84,7 @@ class Player:
         up = ["atoll", "up", "--name", "run", *["--site", "here"] * num_sites, "--"]
         command = shlex.split(self._command(row.rate, is_advised))
         variables = self._probing(folder, num_sites) | {"PROBE_STEP_S": str(STEP_S)}
-        if is_advised:
+        if late_site is not None:
             variables["PROBE_LATE_SITE"] = f"here-{late_site + 1}" if late_site else "here"
             variables["PROBE_KILL_STEP"] = str(row.kill_step)
         try:
@@ -129,6 +133,7 @@ class Player:
         if is_advised and self.row.advice:
             for old, new in self.row.advice.replace.items():
                 command = command.replace(old, new)
+        command = command.replace("{seed}", str(self.seed))
         return command.replace("{script}", f"{self.scripts}/{self.row.script}")
 
     def _digest(self, command: str) -> str:

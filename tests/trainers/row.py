@@ -49,8 +49,8 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     prepare: str | None = None
     """A shell command that puts `inputs/` into the trainer's format."""
     command: str
-    """With `{rate}`, `{script}`, and `{site}` and marks as in `atoll up`. Without its marks, the
-    command has to stop with advice."""
+    """With `{rate}`, `{script}`, `{seed}`, and `{site}` and placeholders as in `atoll up`. Without
+    its placeholders, the command has to stop with advice."""
     advice: Advice | None = None
     """What else Atoll has to advise, before the row works."""
     rate: float
@@ -69,6 +69,9 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     kill_step: int = 0
     """After this many steps, one site is killed with SIGKILL. The run should have one epoch:
     a restarted site may catch up on an earlier one, and then there is no common last epoch."""
+    num_seeds: int = 0
+    """If one run is too noisy to judge, the row is judged by its mean gain over this many seeds,
+    with and without a late site. Such a row isn't in the tables."""
     expected: Verdict = "works"
 
     @property

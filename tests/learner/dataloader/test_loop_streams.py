@@ -35,11 +35,18 @@ UNEVEN = BatchSlice(0, 0.75), BatchSlice(0.75, 1)
 SHORTENED = RunRules(2, placeholders=Placeholders(is_shortened=True))
 Script = Callable[[], Iterable[Iterable[Any]]]
 """Returns a loop's epochs."""
+PERSISTENT: list[DataLoader[Any]] = []
+"""This test's loaders with persistent workers."""
 
 
 @pytest.fixture(autouse=True)
-def _restore_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def _restore_state(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(sources, "state", sources.HookState())
+    yield
+    # End persistent workers now. If the garbage collector does it, it blocks some later test's
+    # thread for five seconds per worker.
+    while PERSISTENT:
+        PERSISTENT.pop()._iterator = None
 
 
 class Numbers(IterableDataset[int]):
@@ -63,7 +70,10 @@ def epochs_of(make: Callable[[], Iterable[Any]], num_epochs: int = 2) -> Script:
 
 
 def loader_of(data: Any, **options: Any) -> DataLoader[Any]:
-    return DataLoader(data, BATCH, collate_fn=list, **options)
+    loader = DataLoader(data, BATCH, collate_fn=list, **options)
+    if loader.persistent_workers:
+        PERSISTENT.append(loader)
+    return loader
 
 
 @dataclass
