@@ -150,12 +150,13 @@ test-all: $(EXTRAS_STAMP) setup-oldest
 	$(BIN)/python scripts/lab.py
 	$(PYTEST) -m 'heavy or not heavy' $(PYTEST_FLAGS)
 
-# Installs a Debian tree, Kubernetes and SkyPilot into build/lab: about 2 GB.
+# Installs a Debian tree, Kubernetes and SkyPilot into build/lab: about 2 GB. With CI set, the tests
+# fail if this machine has no SSH server, instead of being skipped.
 test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
-	$(call recorded,$(PYTEST_FLAGS)) \
-		$(PYTEST) -m heavy tests/engines tests/scenarios/test_rented_machines.py \
-		tests/scenarios/test_overnight.py $(PYTEST_FLAGS)
+	CI=true $(call recorded,$(PYTEST_FLAGS)) \
+		$(PARALLEL) -n 3 -m heavy tests/engines tests/scenarios/test_overnight.py \
+		tests/scenarios/test_rented_machines.py $(PYTEST_FLAGS)
 
 test-trainers: $(EXTRAS_STAMP)
 	@PYTHONPATH=tests:scripts $(call recorded,$(ROWS)) \

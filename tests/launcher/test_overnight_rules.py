@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
+import sys
 import time
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -12,29 +15,39 @@ from typing import Any, cast
 import msgspec
 import pytest
 
+from atoll.common import machine
 from atoll.common.observe.status import Status
 from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.model_files import ModelFiles
+from atoll.common.store.log.entries import LaidOut
+from atoll.common.store.log.reader import blobs_of
+from atoll.common.store.log.writer import begin_run
 from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
 from atoll.launcher import model_search
+from atoll.launcher.actions import Fail, Show
 from atoll.launcher.catch_up import catch_up
-from atoll.launcher.config.run_copy import RunCopy, next_copy
+from atoll.launcher.config.run_copy import RUN_COPY, RunCopy, next_copy
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
-from atoll.launcher.config.ssh_command import read_place
+from atoll.launcher.config.ssh_command import read_place, ssh_options_in
+from atoll.launcher.earlier_model import NOTE_FILE, EarlierRun
 from atoll.launcher.engines import engine_at
 from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.engines.slurm import Slurm
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.health import with_restarts_noted
 from atoll.launcher.log_search import LogResult
 from atoll.launcher.model.parameters import Parameters
-from atoll.launcher.node import notifier
+from atoll.launcher.node import notifier, standby
 from atoll.launcher.node.last_error import last_error_in
-from atoll.launcher.node.part import PartState
+from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.run_events import EventFinder, IdleMachine, RunEvent
-from atoll.launcher.node.state import NodeState
-from atoll.tensors import Layout
+from atoll.launcher.node.state import NodeState, StateFile
+from atoll.tensors import Layout, TensorSpec
+from launcher.test_core import FAILED, Up, status
+from syncer.client import until
 
 A, B = "ssh://a", "ssh://b"
 FILE = sites_in({"launch": {"command": "train"}, "site": [{"name": "a", "on": A}]}, "reef")
@@ -53,6 +66,8 @@ FILE = sites_in({"launch": {"command": "train"}, "site": [{"name": "a", "on": A}
 def test_pasted_ssh_command_is_read(text: str, place: str, options: Any, args: str) -> None:
     found = read_place(text)
     assert read_place(found.without_args) == (place, options, "")
+    folder = RunFolder(Path("nowhere"), ssh_options_in([found]))
+    assert shlex.split(folder.clearing_command("reef", place))[4] == found.without_args
     assert found == (place, options, args)
 
 
@@ -87,6 +102,43 @@ def test_site_that_keeps_crashing_shows_its_latest_error() -> None:
     status = cast(Status, {"health": {"why": ""}, "missing": ["a"]})
     shown = with_restarts_noted(status, {"a": PartState("running", node=node)}, "repeat")
     assert shown["health"]["why"].endswith(": EOFError: half a file")
+
+
+# ---------------------------------------------------------------- standbys
+
+
+@pytest.mark.parametrize(("free_bytes", "role"), [(5 * 10**9, "waiting"), (3 * 10**9, "none")])
+def test_machine_only_stands_by_if_it_has_room_for_a_syncer(
+    free_bytes: int, role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(standby, "POLL_S", 0.01)
+    monkeypatch.setattr(machine, "free_memory_bytes", lambda: free_bytes)
+    layout = Layout.from_specs([TensorSpec("weight", (10**5, 10**4), "matrix")], 1)
+    begin_run(blobs_of(tmp_path, "reef"), "reef", {}).append([LaidOut(layout.to_dict())])
+    copy = RunCopy(("0" * 16,), 1, A, (), is_standby=True)
+    (tmp_path / RUN_COPY).write_bytes(msgspec.json.encode(copy))
+    invite, file = cast(Any, SimpleNamespace(store=f"{tmp_path}/reef")), StateFile()
+    with closing(standby.Standby(Part("reef", FILE.sites[0]), tmp_path, invite, file, print)):
+        until(lambda: file.state.warnings or file.state.standby != "none", "its decision")
+    assert file.state.standby == role
+    assert ["needs 4.0 GB" in text for text in file.state.warnings] == [True] * (role == "none")
+
+
+def test_up_goes_on_if_the_syncer_fails_while_a_site_stands_by() -> None:
+    up = Up("following")
+    up.see(1, status(), b=PartState("running", node=NodeState("running", standby="waiting")))
+    assert not any(isinstance(action, Fail) for action in up.see(1, syncer=FAILED))
+    serving = PartState("running", node=NodeState("running", standby="serving"))
+    assert Show("b", "has taken over as the syncer") in up.see(60, status(), b=serving)
+
+
+def test_up_waits_until_its_own_syncer_has_replaced_a_standby() -> None:
+    up = Up("syncer")
+    up.core.replaced_epoch = 2
+    up.see(1, status(epoch=2))
+    stages = [up.core.stage]
+    up.see(1, status(epoch=3))
+    assert stages == ["syncer"] and up.core.stage != "syncer"
 
 
 # ---------------------------------------------------------------- events
@@ -240,3 +292,22 @@ def test_site_cannot_pose_as_a_newer_generation(laptops: Laptops) -> None:
     laptops.copies[B] = {"syncer": real}
     laptops.catch_up()
     assert laptops.second.run_id == laptops.first.run_id != run_id
+
+
+def test_machine_that_is_left_over_does_not_bring_back_a_run_that_is_down(laptops: Laptops) -> None:
+    Path("reef-model").mkdir()
+    note = EarlierRun("reef", 0.0, 1.0, False, {}, ModelFiles(), tuple(laptops.first.run_ids))
+    Path("reef-model", NOTE_FILE).write_bytes(msgspec.json.encode(note))
+    laptops.catch_up(A)
+    assert not laptops.second.run_id
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
+def test_only_one_up_has_the_lock_and_it_ends_with_its_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    engine = Slurm("slurm:///gpu", "reef", RunFolder(tmp_path))  # its shell is on this machine
+    for _ in range(2):
+        with engine.locked(), pytest.raises(EngineError, match="another `atoll up`"):
+            engine.locked().__enter__()

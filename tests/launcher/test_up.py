@@ -298,7 +298,7 @@ def test_new_model_is_still_merged_as_new_when_it_goes_on() -> None:
         assert command(*up, *options, "--", "python", "train.py") == 0
         assert command(*up, "--", "python", "train.py") == 0, "its settings still match"
         assert command("down", "reef") == 0
-    assert "the model is new (as set" in Path("reef-output-2/syncer.log").read_text()
+    assert "the model is new (by the setting" in Path("reef-output-2/syncer.log").read_text()
 
 
 @pytest.mark.extended
@@ -314,7 +314,7 @@ def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFi
     assert command(*up, "--", "python", "train.py") == 2, "the disk may come back"
     # With this rate, the site can't learn again what was lost.
     Path("train.py").write_text(Path("train.py").read_text().replace("0.02", "0.0"))
-    assert command(*up, "--continue", "--", "python", "train.py") == 0
+    assert command(*up, "--rescue", "--continue", "--", "python", "train.py") == 0
     said = " ".join(capsys.readouterr().err.split())
     assert 25 <= int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
     last = load_status(RunFolder(RUN).blobs())

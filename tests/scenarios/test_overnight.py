@@ -29,7 +29,7 @@ from scenarios.test_rented_machines import (
 from syncer.client import until
 
 __all__ = ["lab"]  # a fixture
-pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(2400)]
 SERVE_S3 = """
 import json, os, pathlib, sys, time
 sys.path.append(sys.argv[1])
@@ -142,7 +142,7 @@ def test_partition_and_a_silent_store_lose_no_merge(lab: Machines) -> None:
         train_until(lab, 0.3)
         before = status()
         lab.set_online("bucket", False)
-        time.sleep(75)
+        time.sleep(600)
         lab.set_online("bucket", True)
         time.sleep(20)
         assert not successors(lab), "silence only counts while the store answers"
@@ -152,11 +152,19 @@ def test_partition_and_a_silent_store_lose_no_merge(lab: Machines) -> None:
         lab.keep_apart("a", "bucket", are_apart=False)
         wait_until(lambda: (lab.folder / "a/.atoll/reef/syncer/ended").read_text(), "its exit")
         assert status()["progress"] >= before["progress"] and successors(lab) == ["b"]
+
+        # A colleague repeats `up`, which replaces the standby's syncer, and later fetches the run.
+        lab.use_laptop("laptop2")
+        shutil.copy(SCRIPT, lab.work)
+        lab.atoll(up(lab, "a b", f"{options} --detach"))
         resume(lab)
         wait_until(lambda: events(lab, "ended"), "the run's end")
         lab.atoll("down reef")
         assert_is_one_machines_model(lab, least_read=0.8)
-        lab.assert_clean("laptop", "a", "b")
+        lab.use_laptop("laptop")
+        assert "`atoll down` on another machine" in lab.atoll("watch reef --once", 2)
+        lab.atoll("down reef --discard")
+        lab.assert_clean("laptop", "laptop2", "a", "b")
 
 
 def test_survivor_tells_the_user_and_a_second_laptop_finishes_the_rescued_run(
@@ -219,8 +227,13 @@ def test_machine_is_switched_off_once_it_is_safe_and_two_laptops_start_one_run(
         assert idle["a"]["has_only_model"] and not idle["a"]["is_safe_to_switch_off"]
         assert idle["b"]["is_safe_to_switch_off"] and len(events(lab, "ended")) == 1
         lab.vanish("b")
-        assert "ssh://root@b doesn't answer, but has nothing to fetch" in lab.atoll("down reef")
+        said = lab.atoll("down reef")
+        assert "ssh://root@b doesn't answer, but has nothing to fetch" in said
         assert_is_one_machines_model(lab)
+        lab.boot("b")
+        lab.set_online("b", True)
+        lab.atoll(re.findall(r"clear it: atoll (.*? --discard)", said)[0])
+        lab.assert_clean("a", "b")
 
 
 def test_first_contact_works_with_what_the_provider_prints(lab: Machines) -> None:

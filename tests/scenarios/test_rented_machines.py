@@ -129,7 +129,7 @@ def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab
     lab.set_online("a", True)
     places = "--site ssh://root@a --site ssh://root@b"
     assert "its model is in reef-model" in lab.atoll(f"down reef {places}", 2)
-    lab.atoll(f"down reef {places} --discard")
+    lab.atoll("down reef --site ssh://root@a --discard")
     lab.assert_clean("a")
 
 

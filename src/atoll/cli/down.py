@@ -169,7 +169,8 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     for line in summary_lines(teardown.status, best_checkpoint=teardown.best_checkpoint):
         print(line)
     if teardown.model:
-        print(f"the model is in {teardown.model}, and verified. It is the run's last one")
+        is_last = "" if teardown.problems else ". It is the run's last one"
+        print(f"the model is in {teardown.model}, and verified{is_last}")
         print(f"  it has {teardown.training_in_model}")
         if teardown.is_partial:
             print(
@@ -192,7 +193,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     if run.failed_places and run.folder.root.exists():
         warn(f"if those machines are gone for good, delete {run.folder.root}")
     if not (teardown.problems or run.failed_places):
-        print(f"run {run.name!r} is down" + (", and its model was discarded" if discards else ""))
+        print(f"run {run.name!r} is down" + (", and nothing was fetched" if discards else ""))
 
 
 def _warn_of_failed_places(run: FoundRun) -> None:

@@ -25,7 +25,7 @@ from atoll.cli.output import path_of_run, warn
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.places import checked_place
 from atoll.core.settings import SettingsError
-from atoll.launcher.catch_up import catch_up
+from atoll.launcher.catch_up import catch_up, why_deleted
 from atoll.launcher.config.lookup import file_of_run, folder_named, invite_at
 from atoll.launcher.config.resume import check_version
 from atoll.launcher.config.run_folder import RunFolder
@@ -52,6 +52,8 @@ def launched_run(
     confirm_host_keys(places, name, folder, accepts_host_keys)
     if folder.invite.exists() or not (directory or discards):
         update_run_folder(name, folder, places, at)
+    if not discards and (why := why_deleted(name, folder)):
+        warn(why)
     return found_run(name, folder, _with_login_nodes(places, name, folder), _store_of(name, at))
 
 
@@ -66,6 +68,8 @@ def updated_run_path(run: Path, sites: list[str] | None, at: str, accepts_host_k
     name, folder, places, at = _locate(str(run), sites, None, at)
     confirm_host_keys(places, name, folder, accepts_host_keys)
     update_run_folder(name, folder, places, at)
+    if why := why_deleted(name, folder):
+        raise SettingsError(why)
     if not folder.invite.exists():
         with found_run(name, folder, places, "") as found:  # raises if there is no trace of it
             why = "; ".join(found.failed_places.values()) or "name the syncer's place with --site"

@@ -18,7 +18,10 @@ from shlex import quote
 from typing import NamedTuple
 
 from atoll.common.protocol.invite import INVITE, invite_in
+from atoll.common.store import StoreError
 from atoll.common.store.disk import write_whole
+from atoll.common.store.log.identity import RUN_ID
+from atoll.common.store.places import is_bucket, store_at
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_copy import RunCopy
 from atoll.launcher.config.run_folder import RunFolder
@@ -55,19 +58,19 @@ def catch_up(
     found = _copies_of_this_run(run, folder, trusted - _cleared_places(folder) | {*named_places})
     if not found:
         return
-    newest = max(found, key=lambda each: (each.copy.age, bool(each.copy.files)))
-    own_age = len(folder.run_ids), folder.revision
-    generation = max(own_age, newest.copy.age)[0]
+    newest = max(found, key=lambda each: (each.copy.version, bool(each.copy.files)))
+    own_version = len(folder.run_ids), folder.revision
+    generation = max(own_version, newest.copy.version)[0]
     outdated = {e.place for e in found if e.name == SYNCER and len(e.copy.run_ids) < generation}
     for place in sorted(outdated):
         say(f"{place} still has the run from before a rescue. The newer run is used")
     # A machine may be left over from a run whose model `atoll down` has fetched on this one.
     was_taken_down = not folder.run_ids and fetched_from(newest.copy.run_ids[-1:])
-    if newest.copy.age <= own_age or was_taken_down:
+    if newest.copy.version <= own_version or was_taken_down:
         return
     if not newest.copy.files:
         option = f"--site {quote(printable(newest.copy.syncer_place))}"
-        if outdated or 0 < own_age[0] < generation:
+        if outdated or 0 < own_version[0] < generation:
             raise SettingsError(
                 f"the run went on with another syncer. If it is yours, add {option}"
             )
@@ -80,9 +83,22 @@ def catch_up(
         _save_unconfirmed(folder, trusted)
         folder.save_ssh_options()
         folder.hide_from_git()
-    say(f"{'updated' if own_age[0] else 'found'} run {run!r} from {newest.place}")
+    say(f"{'updated' if own_version[0] else 'found'} run {run!r} from {newest.place}")
     if options := _options_for_unconfirmed(folder):
         say(f"it also uses places that aren't contacted unless you add them: {options}")
+
+
+def why_deleted(run: str, folder: RunFolder) -> str:
+    """A sentence if the run has vanished from its bucket, but not through this machine's `down`."""
+    was_there = folder.syncer_ran_flag.exists() and not folder.fetched_flag.exists()
+    with suppress(StoreError):
+        if was_there and is_bucket(folder.store) and store_at(folder.store).get(RUN_ID) is None:
+            return (
+                f"{folder.store} no longer has the run. If `atoll down` on another machine has "
+                f"fetched it, clear what is left with `atoll down {run} --discard`. Otherwise "
+                f"`atoll down {run}` fetches a site's copy of the model"
+            )
+    return ""
 
 
 def refuse_unconfirmed_places(folder: RunFolder) -> None:

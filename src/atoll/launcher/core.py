@@ -31,10 +31,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from typing import Literal
 
 from atoll.common.observe.health import ENDING
 from atoll.common.observe.status import Status, outcome_in
+from atoll.core.reasons import ENDED
 from atoll.core.states import TRAINING, Outcome
 from atoll.core.workload.changes import HEADING
 from atoll.launcher.actions import Action, Fail, Observation, PartAction, Show
@@ -69,6 +71,8 @@ class LaunchCore:
         `UNREACHABLE_S` counts: the last poll at which its `node.stage` wasn't "unreachable"."""
         self.outcome: Outcome | None = None
         """Set in the stage "over". An unfinished run without sites counts as suspended."""
+        self.replaced_epoch: int | None = None
+        """In a store, the epoch of the syncer that this command replaces, such as a standby."""
         self._following = Following(known, self.notices)
         self._old_processes: dict[str, str] = {}
         """Each site's process from before this command, whose steps don't count as joining."""
@@ -110,6 +114,8 @@ class LaunchCore:
     def handle(self, observation: Observation) -> list[Action]:
         """Update the state from one poll, and return the actions to carry out, in order."""
         known = self.known
+        if self.stage == "syncer" and self._is_from_replaced_syncer(observation.status):
+            observation = replace(observation, why_silent="the earlier syncer still has the run")
         states_before = dict(known.states)
         actions = [*self._handle_states(observation)]
         # Until a starting syncer answers, the status may be left over from before its restart.
@@ -129,6 +135,10 @@ class LaunchCore:
             return [*actions, *self._await_sites(observation.now_s, fresh_parts)]
         actions += self._following.report(states_before, fresh_parts)
         return [*actions, *self._end_if_done(observation)]
+
+    def _is_from_replaced_syncer(self, status: Status) -> bool:
+        """Whether a status is from before the takeover. A command to that syncer could be lost."""
+        return status.get("epoch", -1) == self.replaced_epoch and status.get("phase") != ENDED
 
     def _place_of(self, name: str) -> str:
         return self.known.parts[name].table.on

@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from shlex import quote
 
 from atoll.common.links import LinkError
 from atoll.common.observe.account import account_in
@@ -42,7 +41,7 @@ from atoll.common.watcher import Poll
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.down_model import ExportOptions, save_model
 from atoll.launcher.down_records import save_run_file, save_transient_logs, site_outputs
-from atoll.launcher.earlier_model import refuse_replaced_syncer
+from atoll.launcher.earlier_model import fetched_from, refuse_replaced_syncer
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.graceful_end import NO_SYNCER, end_and_wait, end_launched_run, end_manual_run
 from atoll.launcher.health import best_checkpoint
@@ -62,6 +61,12 @@ def _require_owner(run: FoundRun) -> None:
     a site's copy of the invite mustn't delete the run.
     """
     run.folder.own_secret()
+
+
+def _is_left_over(run: FoundRun) -> bool:
+    """Whether the syncer that was found belongs to a run that `atoll down` has already fetched."""
+    has_folder = run.folder.invite.exists()
+    return not has_folder and run.syncer is not None and bool(fetched_from([run.syncer.run_id]))
 
 
 @dataclass
@@ -93,7 +98,7 @@ class Teardown:
     unfinished_sites: list[str] = field(default_factory=list)
     """The sites whose commands have trained, but didn't finish. Their last files may be partial."""
     dropped_places: list[str] = field(default_factory=list)
-    """The places that the run once used, and that the user has since dropped from it."""
+    """The places that the run once used, but that it has done without."""
 
     def __post_init__(self) -> None:
         self._stopped: set[PartAt] = set()
@@ -113,7 +118,8 @@ class Teardown:
     def end(self, options: ExportOptions, discards: bool) -> None:
         """End the run, stop its parts, fetch and delete. With `discards`, nothing is fetched."""
         run = self.run
-        invite = run.invite()
+        # Clearing a machine that has come back needs neither the run's store nor its other places.
+        invite = None if discards and _is_left_over(run) else run.invite()
         if run.is_by_hand:
             _require_owner(run)
         # Without the run's folder, the invite was read from the syncer, which may be an old one.
@@ -299,7 +305,7 @@ class Teardown:
                 with self.run.recording_errors(part.on):
                     self.kept = [*dict.fromkeys([*self.kept, *survey.remove(part, output)])]
         for place in survey.unreachable:
-            command = f"atoll down {self.run.name} --site {quote(place)} --discard"
+            command = self.run.folder.clearing_command(self.run.name, place)
             self.kept.append(f"{place} still doesn't answer. If it comes back, clear it: {command}")
 
     def _forget_released_places(self, has_store: bool) -> None:
@@ -313,7 +319,8 @@ class Teardown:
             names = run.names_at(place)
             if names and released.issuperset(names):
                 del run.failed_places[place]
-                command = f"atoll down {run.name} --site {quote(place)} --discard"
+                self.dropped_places.append(place)
+                command = run.folder.clearing_command(run.name, place)
                 self.kept.append(
                     f"{place} doesn't answer, but has nothing to fetch. If it isn't gone, clear "
                     f"it: {command}"

@@ -29,7 +29,7 @@ from atoll.common.store.log.chain import VERSIONS
 from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.log.reader import has_begun, read_run
 from atoll.common.store.log.versions import stored_model
-from atoll.common.store.places import store_at
+from atoll.common.store.places import is_bucket, store_at
 from atoll.common.syncer_client import RefusedHereError, UnreachableError
 from atoll.common.watcher import Poll, Watcher, history_of
 from atoll.core.reasons import ENDED
@@ -100,7 +100,8 @@ class LogSearch:
         if invite.store:  # in a bucket or shared folder
             blobs = store_at(invite.store)
             if run.syncer is not None and blobs.get(RUN_ID) is None:
-                raise EngineError(f"this machine doesn't see the run in {invite.store}: mount that")
+                fix = "" if is_bucket(invite.store) else ": mount that"
+                raise EngineError(f"this machine doesn't see the run in {invite.store}{fix}")
             self._read_log(invite, blobs)
         elif run.syncer_place in ("", HERE) and run.folder.invite.exists():  # on this machine
             self._read_log(invite, run.folder.blobs())

@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable
-from shlex import quote
 from typing import NamedTuple
 
 import msgspec
@@ -253,7 +252,7 @@ class PlaceSurvey:
                     output.fetch([nodes])
                 sentences = [] if is_kept else remove_part(engine, part.name, nodes)
         if is_kept:
-            command = f"atoll down {engine.run} --site {quote(part.on)} --discard"
+            command = self.folder.clearing_command(engine.run, part.on)
             kept = f"{part.on} keeps the run from before its rescue"
             return [f"{kept}. Once this run is down, clear that: {command}"]
         others = [other for other in self.left_off if other != part]

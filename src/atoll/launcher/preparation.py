@@ -47,6 +47,13 @@ from atoll.launcher.working_folder import pack_working_folder
 from atoll.syncer.settings import SyncerSettings
 
 USUAL_TOKENS = ("HF_TOKEN", "WANDB_API_KEY")
+S3_VARIABLES = (
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_REGION",
+    "AWS_ENDPOINT_URL",
+)
 
 
 class Preparation:
@@ -220,10 +227,11 @@ class Preparation:
             self._say(SYNCER, f"stays on {syncer_place}, {why}")
 
     def _announce_withheld_tokens(self) -> None:
-        """Point out the tokens that a trainer would find here, but won't find at remote sites."""
+        """Point out the variables that the trainer or the bucket may need, but only find here."""
         parts = self._known.parts.values()
         remote = [part for part in parts if part.table.on != HERE and not part.is_syncer]
-        for name in USUAL_TOKENS:
+        is_in_s3 = self._request.file.launch.at.startswith("s3://")
+        for name in (*USUAL_TOKENS, *(S3_VARIABLES if is_in_s3 else ())):
             is_missing = any(name not in {*part.secrets, *part.table.env} for part in remote)
             if os.environ.get(name) and is_missing:
                 fix = f"add --secret {name}, or list it in [launch] secrets"

@@ -22,6 +22,7 @@ from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 from typing import assert_never
 
+from atoll.common.observe.dashboard.past import load_history
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.log import documents
 from atoll.common.syncer_client import (
@@ -192,6 +193,7 @@ class Launch:
                 # Record the syncer's place in the run's bucket or shared folder, so that an old
                 # syncer at another place sees that it is replaced.
                 documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
+                self.core.replaced_epoch = load_history(self.folder.blobs()).status.get("epoch")
             self._restart(syncer)
         yield from self._await_syncer()
 

@@ -51,10 +51,10 @@ class RunCopy(msgspec.Struct, frozen=True):
     """Whether the site that has this copy takes over if the syncer is lost."""
 
     def __repr__(self) -> str:
-        return f"RunCopy{self.age}"
+        return f"RunCopy{self.version}"
 
     @property
-    def age(self) -> tuple[int, int]:
+    def version(self) -> tuple[int, int]:
         """The generation and the revision. Of two copies, the one with the larger pair is newer."""
         return len(self.run_ids), self.revision
 

@@ -36,6 +36,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from shlex import quote
 
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.addresses import Address
@@ -59,6 +60,7 @@ from atoll.common.store.places import address_of, store_at
 from atoll.core.settings import SettingsError
 from atoll.deleting import IN_RUN_FOLDER, TIED_TO_RUN_ID, delete_file, delete_if_empty, delete_own
 from atoll.launcher.config.run_file import write_resolved
+from atoll.launcher.config.ssh_command import PlaceText
 from atoll.syncer.settings import SyncerSettings
 
 RUNS = Path(".atoll", "runs")
@@ -197,6 +199,13 @@ class RunFolder:
     def ssh_options_for(self, login: str) -> Sequence[str]:
         """The options that the user has given for a login such as "me@box:22", now or earlier."""
         return self.all_ssh_options().get(login, ())
+
+    def clearing_command(self, run: str, place: str) -> str:
+        """The command that removes what is left of a run at a place. It has the place's SSH
+        options, because this folder may be gone by then.
+        """
+        options = tuple(self.ssh_options_for(place.removeprefix("ssh://")))
+        return f"atoll down {run} --site {quote(PlaceText(place, options).without_args)} --discard"
 
     def all_ssh_options(self) -> dict[str, Sequence[str]]:
         """The saved and the current SSH options, by login."""

@@ -48,8 +48,8 @@ class FailedStart:
     why: str = ""
     has_crashed: bool = False
     """Whether the command has failed by itself, and not through a signal or an outage."""
-    last_line: str = ""
-    """The last line that a crashed command has printed, if that is known."""
+    error: str = ""
+    """The exception that a crashed command has printed, if that is known."""
 
 
 @dataclass(slots=True)

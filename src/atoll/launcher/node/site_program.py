@@ -147,7 +147,7 @@ class SiteProgram:
         if decision == LEFT_EARLY and self._is_run_ending():
             return RUN_IS_OVER
         if isinstance(decision, FailedStart) and decision.has_crashed:
-            return replace(decision, last_line=last_printed_error() or decision.why)
+            return replace(decision, error=last_printed_error() or decision.why)
         return decision
 
     def _record_end_of_run(self, attempt: Attempt) -> None:

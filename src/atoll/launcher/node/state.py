@@ -80,7 +80,7 @@ class NodeState(msgspec.Struct, frozen=True):
     heard: LastHeard = LastHeard()
     best: BestCheckpoint | None = None
     last_error: str = ""
-    """The last line that the command printed before it last failed; empty if it didn't crash."""
+    """The exception with which the command last failed; empty if it didn't crash."""
     standby: Literal["none", "waiting", "serving"] = "none"
     """Whether this site would take over as the syncer, or has (`standby.py`)."""
 

@@ -80,7 +80,7 @@ class Supervisor:
             stage="restarting",
             why=failure.why,
             num_crashes=num_crashes,
-            last_error=failure.last_line,
+            last_error=failure.error,
         )
         until_s = time.monotonic() + restarts.pause_s
         while not self._stop.has_arrived and time.monotonic() < until_s:
