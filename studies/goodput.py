@@ -1,4 +1,4 @@
-"""Goodput of five ways of training on chips that fail, compared with the published results.
+"""Goodput of several ways of training on chips that fail, compared with the published results.
 
     python studies/goodput.py                    the grid, from 150 thousand to 2.4 million chips
     python studies/goodput.py --constants        published cells under other constants than ours
@@ -41,6 +41,7 @@ ROWS: Final[tuple[Row, ...]] = (
     ("decoupled", 4),
     ("decoupled", 8),
     ("decoupled", 16),
+    *(("atoll", M) for M in (8, 16, 64, 96)),
 )
 PUBLISHED: Final[dict[tuple[Row, int], float]] = {
     (("none", 1), 150_000): 0.72,
@@ -178,7 +179,7 @@ def grid(days: float, seed: int) -> list[Cell]:
 
 def draw(cells: list[Cell]) -> None:
     """Draw a heat map of our results, with the published ones below them."""
-    with picture("goodput_grid", (10.5, 5.6)) as figure:
+    with picture("goodput_grid", (10.5, 7.6)) as figure:
         axes = figure.subplots()
         shares = [100 * cell.result.goodput.mean for cell in cells]
         rows = [shares[at : at + len(NUM_CHIPS)] for at in range(0, len(shares), len(NUM_CHIPS))]
@@ -198,7 +199,7 @@ def draw(cells: list[Cell]) -> None:
         axes.tick_params(length=0)
         axes.spines[:].set_visible(False)
         for edge in range(1, len(ROWS)):
-            axes.axhline(edge - 0.5, color="white", linewidth=4 if edge in (2, 4) else 1)
+            axes.axhline(edge - 0.5, color="white", linewidth=4 if edge in (2, 4, 8) else 1)
         title = "Goodput in %: simulated with Atoll's cores"
         axes.set_title(title, loc="left", fontsize=14, pad=26)
         words = "below, where there is one: the published result"

@@ -82,7 +82,8 @@ def without(power: str, has_rule: bool) -> AbstractContextManager[object]:
     usual = scaling.of_member
 
     def of_member(*arguments: Any) -> Scaling:
-        return usual(*arguments)._replace(**{} if has_rule else {power: 1.0})
+        changes: dict[str, Any] = {} if has_rule else {power: 1.0}
+        return usual(*arguments)._replace(**changes)
 
     return patch.object(scaling, "of_member", of_member)
 

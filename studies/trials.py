@@ -1,6 +1,6 @@
-"""The results that Atoll quotes to warn a short run, from the stored runs of two studies.
+"""Which stored runs of two studies were bad, and which does Atoll warn about?
 
-    python studies/trials.py    # prints the tables of src/atoll/core/quality.py
+    python studies/trials.py    # compares them with the thresholds in src/atoll/core/quality.py
 
 It takes the runs with Atoll's default recipe, equal sites, AdamW and no failures.
 """
@@ -10,22 +10,34 @@ from __future__ import annotations
 from collections.abc import Iterator
 from statistics import fmean
 
-from atoll.core.quality import Extent, Trial
+from atoll.core.quality import Extent, short_run_warning
 from recipe import study as pre_training
 from recipe.cases import Case, round_trial_cases, trial_cases
 from same_config import study as fine_tuning
-from same_config.tasks import EncoderWithSgd
+from same_config.tasks import EncoderWithSgd, Lora
+
+LEAST_GAIN, MOST_EXCESS_LOSS = 90, 5
+"""A good result for a fine-tune and for a new model, in percent."""
 
 
-def measured() -> Iterator[tuple[bool, dict[str, float], float]]:
-    """Whether the model was new, a run's metrics, and its result in percent."""
+def measured() -> Iterator[tuple[Extent, float]]:
+    """Each run's size, and its result in percent: of one machine's gain, or above its loss."""
+
+    def extent(metrics: dict[str, float], num_sites: int, is_new: bool, is_lora: bool) -> Extent:
+        steps, rounds = round(metrics["site_steps"]), round(metrics["rounds"])
+        return Extent(is_new, num_sites, steps, rounds, is_lora)
+
     for run in (*fine_tuning.lengths(), *fine_tuning.sites()):
         if run.method == "default" and run.kind is not EncoderWithSgd:
             for seed, metrics in run.stored().items():
-                yield False, metrics | {"sites": run.num_sites}, 100 * run.share(seed)
+                yield extent(metrics, run.num_sites, False, run.kind is Lora), 100 * run.share(seed)
     for case in trial_cases():
         for metrics, percent in above_baseline(case):
-            yield True, metrics | {"sites": case.num_sites}, percent
+            yield extent(metrics, case.num_sites, True, False), percent
+
+
+def is_good(extent: Extent, percent: float) -> bool:
+    return round(percent) <= MOST_EXCESS_LOSS if extent.is_new_model else percent >= LEAST_GAIN
 
 
 def above_baseline(case: Case) -> Iterator[tuple[dict[str, float], float]]:
@@ -40,21 +52,10 @@ def round_trials() -> dict[int, float]:
     }
 
 
-def trials() -> tuple[Trial, ...]:
-    """Runs count as one trial if their rounds differ by less than a fifth."""
-    results: dict[Extent, list[int]] = {}
-    for is_new, metrics, percent in measured():
-        sizes = (round(metrics[key]) for key in ("sites", "site_steps", "rounds"))
-        extent = Extent(is_new, *sizes)
-        same = (
-            known
-            for known in results
-            if known[:2] == extent[:2] and known.covers(extent) and extent.covers(known)
-        )
-        results.setdefault(next(same, extent), []).append(round(percent))
-    return tuple(Trial(extent, min(runs), max(runs)) for extent, runs in sorted(results.items()))
-
-
 if __name__ == "__main__":
-    rows = [f"    Trial(Extent{tuple(extent)}, {low}, {high})," for extent, low, high in trials()]
-    print("TRIALS = (", *rows, ")", f"ROUND_TRIALS = {round_trials()}", sep="\n")
+    for extent, percent in sorted(measured()):
+        verdict = "good" if is_good(extent, percent) else "bad"
+        warned = "warned" if short_run_warning(extent) else ""
+        sizes = f"{extent.num_sites} sites, {extent.steps} steps, {extent.rounds} rounds"
+        print(f"{extent.kind:15}{sizes:35}{percent:6.1f}%  {verdict:5}{warned}")
+    print(f"ROUND_TRIALS = {round_trials()}")

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from atoll.core import effects as fx
 from atoll.core.learner.state import TRAINING
-from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.settings import ProtocolSettings, RunSettings, usual_H
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import SiteSpec
 from atoll.simulator.world import Conditions, World
@@ -48,8 +48,10 @@ SYSTEMS: Final = {
     "diloco": "DiLoCo",
     "streaming": "Streaming DiLoCo",
     "decoupled": "Decoupled DiLoCo",
+    "atoll": "Atoll as built",
 }
-"""The systems compared, with their labels."""
+"""The systems compared, with their labels. In the last, a site that loses a chip restarts as a
+whole, and rounds have Atoll's default length."""
 
 SINGLE: Final = ("none", "elastic")
 """Systems with a single job on all chips. They ignore the number of learners."""
@@ -110,7 +112,7 @@ class Method:
 def method_of(
     system: str, M: int, P: int, step_s: float, overlap_steps: int = PROTOCOL.tau
 ) -> Method:
-    """The method for diloco (which has one fragment), streaming or decoupled."""
+    """The method for diloco (which has one fragment), streaming, decoupled or atoll."""
     H = PROTOCOL.H
     common: dict[str, Any] = {
         "M": M,
@@ -120,6 +122,8 @@ def method_of(
     }
     if system == "decoupled":
         return Method(ProtocolSettings(P=P, H=H, receipt="keep", **common))
+    if system == "atoll":
+        return Method(ProtocolSettings(P=P, H=usual_H(M), receipt="keep", **common))
     common |= {"K": "all", "busy_after_steps": NEVER_S}
     common |= {"first_round_s": NEVER_S, "min_round_s": NEVER_S}
     if system == "diloco":
@@ -189,9 +193,9 @@ class ChipNode(LearnerNode):
         self.next_cut_step = self.world.method.steps_between_cuts
         super().start()
 
-    def kill(self) -> None:
+    def kill(self, keeps_disk: bool = False) -> None:
         self._set_stepping(False)
-        super().kill()
+        super().kill(keeps_disk)
 
     def _train(self) -> int:
         """Do a step on the present slices, then react to those that failed or came back."""

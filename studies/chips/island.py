@@ -204,6 +204,16 @@ class ChipIsland:
         return StepEnd(trained, back_s - now_s, is_dead=True)
 
 
+class RestartingIsland(ChipIsland):
+    """An Atoll site. A failure ends all of its processes, so the step and the work that isn't
+    merged yet are lost. It restarts with a spare slice, and joins the run again.
+    """
+
+    def step_ends(self, now_s: float) -> StepEnd:
+        end = super().step_ends(now_s)
+        return StepEnd(0, end.pause_s, is_dead=True) if end.pause_s else end
+
+
 @dataclass(frozen=True, slots=True)
 class Site:
     """The chips of a job: how many, how often one fails, and the seed for that."""
@@ -224,6 +234,12 @@ def rigid_island(site: Site, constants: ChipConstants) -> ChipIsland:
     """An island that needs all slices. After a failure it restarts with a spare one."""
     failures = _failures(site, constants, AT_ONCE)
     return ChipIsland(failures, constants.restart_s, 0.0, constants.restart_s)
+
+
+def restarting_island(site: Site, constants: ChipConstants) -> ChipIsland:
+    """A rigid island whose learner dies with each failure."""
+    failures = _failures(site, constants, AT_ONCE)
+    return RestartingIsland(failures, constants.restart_s, 0.0, constants.restart_s)
 
 
 def _failures(site: Site, constants: ChipConstants, returns: ReturnDelay) -> Failures:

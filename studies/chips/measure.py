@@ -27,13 +27,26 @@ from chips.fleet import (
     ChipWorld,
     method_of,
 )
-from chips.island import CHIPS, ChipConstants, ChipIsland, Job, Site, elastic_island, rigid_island
+from chips.island import (
+    CHIPS,
+    ChipConstants,
+    Job,
+    Site,
+    elastic_island,
+    restarting_island,
+    rigid_island,
+)
 
 NUM_BATCHES = 10
 DAY_S = 86_400.0
 SINGLE_JOB_S = 40 * DAY_S
 """The default time to measure a single job: about 100,000 failures at most."""
-LEARNER_S = {"diloco": 280_000.0, "streaming": 150_000.0, "decoupled": 280_000.0}
+LEARNER_S = {
+    "diloco": 280_000.0,
+    "streaming": 150_000.0,
+    "decoupled": 280_000.0,
+    "atoll": 560_000.0,
+}
 """The same for systems with learners. It is divided by their number."""
 USUAL_FRAGMENTS = 8
 SHORTEST_S = 1800.0
@@ -164,9 +177,8 @@ def chip_world(run: ChipRun, constants: ChipConstants, conditions: Conditions) -
         Site(run.island_chips, run.mtbi_years, f"{run.seed}/{number}")
         for number in range(run.learners)
     ]
-    chips: dict[str, ChipIsland] = {
-        name: elastic_island(site, constants) for name, site in zip(names, sites, strict=True)
-    }
+    make = restarting_island if run.system == "atoll" else elastic_island
+    chips = {name: make(site, constants) for name, site in zip(names, sites, strict=True)}
     return ChipWorld(method, settings, islands, conditions, chips)
 
 

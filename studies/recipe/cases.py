@@ -40,13 +40,35 @@ def with_late_site(task: atoll.Task) -> list[atoll.SimulatedSite]:
     return [SITE] * 3 + [replace(SITE, joins_at_s=task.steps * SITE.step_s / 2 / 3)]
 
 
-def with_failures(kind: Any, task: atoll.Task) -> list[atoll.SimulatedSite]:
+def with_failures(kind: Any, task: atoll.Task, after_s: float = 0) -> list[atoll.SimulatedSite]:
     """Each site fails twice, and is then away for a twentieth of the run. One that hung still has
     its optimizer's state, like one that goes on from a checkpoint.
     """
     run_s = task.steps * SITE.step_s / 8
-    failures = [atoll.Failure(kind, run_s * number / 17, run_s / 20) for number in range(1, 17)]
+    failures = [atoll.Failure(kind, after_s + run_s * n / 17, run_s / 20) for n in range(1, 17)]
     return [replace(SITE, failures=failures[m::8]) for m in range(8)]
+
+
+def with_one_restart(task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """All sites restart together after three quarters of the run, as with `--continue`."""
+    run_s = task.steps * SITE.step_s / 8
+    return [replace(SITE, failures=[atoll.Failure("killed", 0.75 * run_s, 10)])] * 8
+
+
+def with_failures_on_thin_links(kind: Any, task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """The failures begin once the initial weights have crossed the links. Before that, each would
+    hit the site that is uploading them, so that the run would only begin after the last failure.
+    """
+    thin, *_ = with_thin_links(8, task)
+    return [replace(thin, failures=site.failures) for site in with_failures(kind, task, 400)]
+
+
+def with_scavenged_sites(task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """Twelve sites join four for the middle half of the work, and then vanish without notice."""
+    steady_s = task.steps * SITE.step_s / 4
+    joins_at_s = steady_s / 4
+    vanishes = atoll.Failure("killed", joins_at_s + steady_s / 2 / 4)
+    return [SITE] * 4 + [replace(SITE, joins_at_s=joins_at_s, failures=[vanishes])] * 12
 
 
 def with_survivor(task: atoll.Task) -> list[atoll.SimulatedSite]:
@@ -124,9 +146,46 @@ def rough_cases() -> list[Case]:
     return [
         decoder(Decoder(optimizer="muon")),
         decoder(Decoder(), "a late site of four", with_late_site),
-        decoder(Decoder(), "kills", partial(with_failures, "killed")),
-        decoder(Decoder(), "hangs", partial(with_failures, "hung")),
         decoder(Decoder(), "a lone survivor", with_survivor),
+    ]
+
+
+def failure_cases() -> list[Case]:
+    """What restarts cost, with and without the larger `eps` of a fresh Adam."""
+    kills, both = partial(with_failures, "killed"), ("default", "usual eps")
+    untied = Decoder(is_tied=False)
+    return [
+        decoder(Decoder(), "kills", kills, methods=both),
+        decoder(Decoder(), "hangs", partial(with_failures, "hung")),
+        decoder(Decoder(), "all restart once", with_one_restart, methods=both),
+        decoder(untied),
+        decoder(untied, "kills", kills, methods=both),
+        decoder(Decoder(optimizer="muon"), "kills", kills, methods=both),
+    ]
+
+
+def scavenging_cases() -> list[Case]:
+    of_four = {"protocol": {"M": 4}}
+    return [
+        at_sites(4, Decoder()),
+        decoder(Decoder(), "4 sites and 12 for a while", with_scavenged_sites, settings=of_four),
+        at_sites(16, Decoder()),
+    ]
+
+
+def thin_cases() -> list[Case]:
+    """Rounds of about 100 steps, in runs of 20, 80 and 200 rounds."""
+    thin, both = partial(with_thin_links, 8), ("default", "half the learning rate")
+    return [
+        decoder(Decoder(budget_steps=steps), "thin links", thin, methods=both)
+        for steps in (2000, 8000, 20000)
+    ]
+
+
+def thin_failure_cases() -> list[Case]:
+    return [
+        decoder(Decoder(), f"thin links, {kind}", partial(with_failures_on_thin_links, kind))
+        for kind in ("killed", "replaced")
     ]
 
 
@@ -153,8 +212,8 @@ def short_cases() -> list[Case]:
 
 
 def trial_cases() -> list[Case]:
-    """The cases whose results Atoll quotes to warn a short run (`trials.py`)."""
-    return typical_cases() + round_cases() + short_cases()
+    """The cases that the warning about short runs has to agree with (`trials.py`)."""
+    return typical_cases() + round_cases() + short_cases() + thin_cases()
 
 
 def round_trial_cases() -> dict[int, Case]:
@@ -186,5 +245,9 @@ GROUPS = {
     "rounds": round_cases,
     "short": short_cases,
     "rough": rough_cases,
+    "failures": failure_cases,
+    "scavenging": scavenging_cases,
+    "thin": thin_cases,
+    "thin-failures": thin_failure_cases,
     "other": other_cases,
 }

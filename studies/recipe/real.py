@@ -4,7 +4,8 @@
 
 This is the first typical case of `study.py` with real processes, an unedited trainer and default
 settings. The sites sleep in each step. Otherwise they would leave the syncer no CPU time, and
-it would lengthen the rounds. It takes ten minutes on two idle cores, and needs the extra `hf`.
+it would lengthen the rounds. In a second run, each site is killed twice with SIGKILL, and has no
+checkpoint. It takes 20 minutes on two idle cores, and needs the extra `hf`.
 """
 
 from __future__ import annotations
@@ -12,12 +13,16 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import datasets
+import psutil
 import tokenizers
 import torch
 import transformers
@@ -76,23 +81,55 @@ def loss_of(folder: Path) -> float:
     return round(float(model(held_out, labels=held_out).loss), 4)
 
 
+def kill_sites(folder: Path, num_samples: int, is_over: threading.Event) -> int:
+    """Kill each site twice, at equal distances in the run. Returns the number of kills."""
+
+    def num_trained() -> int:
+        return sum(file.read_text().count("\n") for file in folder.glob("*.rows"))
+
+    num_kills = 0
+    while num_kills < 2 * NUM_SITES and not is_over.wait(0.5):
+        if num_trained() >= num_samples * (num_kills + 1) / (2 * NUM_SITES + 1):
+            number = num_kills % NUM_SITES
+            rows = f"here-{number + 1}.rows" if number else "here.rows"
+            for process in psutil.Process().children(recursive=True):
+                with suppress(psutil.Error):
+                    if process.cmdline()[1:3] == [str(COUNTED), rows]:
+                        process.kill()
+                        num_kills += 1
+    return num_kills
+
+
+def train_together(folder: Path, num_samples: int, has_kills: bool) -> float:
+    """The held-out loss of the run's model."""
+    sites = " --site here" * NUM_SITES
+    slowly = f"env ROW_S={ROW_S} python {COUNTED} {{site}}.rows LlamaModel"
+    is_over = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        kills = pool.submit(kill_sites, folder, num_samples, is_over) if has_kills else None
+        try:
+            call(f"atoll up --name reef{sites} -- {slowly} {SFT}", folder)
+        finally:
+            is_over.set()
+            call("atoll down reef", folder)
+    assert kills is None or kills.result() == 2 * NUM_SITES, "some sites weren't killed"
+    return loss_of(folder / "reef-model")
+
+
 def main() -> None:
     arguments = parser_of(__doc__).parse_args()
-    task = tuned(Decoder())
+    task, results = tuned(Decoder()), {}
     with tempfile.TemporaryDirectory(prefix="atoll-recipe-") as home:
-        one, eight = Path(home, "one"), Path(home, "eight")
-        for folder in (one, eight):
+        for number, case in enumerate(["one machine", "eight sites", "eight sites with kills"]):
+            folder = Path(home, str(number))
             write_inputs(task, folder)
-        sites = " --site here" * NUM_SITES
-        slowly = f"env ROW_S={ROW_S} python {COUNTED} {{site}}.rows LlamaModel"
-        try:
-            call(f"atoll up --name reef{sites} -- {slowly} {SFT}", eight)
-        finally:
-            call("atoll down reef", eight)
-        call(f"python {SFT}", one)
-        alone, together = loss_of(one / "out"), loss_of(eight / "reef-model")
-    results = {"one machine": alone, "eight sites": together}
-    print(f"{results}: {together / alone - 1:+.1%}")
+            if case == "one machine":
+                call(f"python {SFT}", folder)
+                results[case] = loss_of(folder / "out")
+            else:
+                num_samples = task.budget_steps * task.batch_size
+                results[case] = train_together(folder, num_samples, has_kills="kills" in case)
+            print(f"{case}: {results[case]}, {results[case] / results['one machine'] - 1:+.1%}")
     if arguments.write:
         write_results("recipe_real", results)
 

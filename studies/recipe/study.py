@@ -16,6 +16,13 @@ loss above the baseline, as the mean of two seeds.
    simpler.
 3. Matrices are lifted in blocks if that costs at most half a point at width 256, with ten blocks to
    a width, as a model of width 5,120 would have.
+
+The rules for the groups `failures` and `thin`, also written down before their first runs:
+
+4. The larger `eps` stays if it gains at least one point with kills, and costs at most half a point
+   in any other case with restarts.
+5. Half the learning rate is advised for long rounds if it gains at least half a point at every
+   length. The longest runs have one seed.
 """
 
 from __future__ import annotations
@@ -29,6 +36,7 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
+from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -36,6 +44,7 @@ import torch
 from torch import Tensor
 
 import atoll
+from atoll.learner import fading_eps
 from atoll.tensors.lifting import lifted
 from harness import SEEDS, Runs, metrics_of
 from own_data.tasks import Problem
@@ -64,6 +73,8 @@ WHOLE = 1 << 30
 METHODS: dict[str, dict[str, Any]] = {
     "default": {},
     "paper": {"settings": {"recipe": "paper"}},
+    "usual eps": {},  # `together` patches the rule out
+    "half the learning rate": {"settings": {"run": {"rate_factor": 0.5}}},
     "tables get the mean": {"merge": partial(lifting, False, WHOLE)},
     "tables are lifted": {"merge": partial(lifting, True, WHOLE)},
     "in ten blocks": {"merge": partial(lifting, True, 26)},
@@ -108,7 +119,10 @@ def goal_of(case: Case, seed: int) -> float:
 
 def together(case: Case, problem: Problem, method: str, seed: int) -> dict[str, float]:
     task, options = problem.task(**case.changes), {"settings": case.settings} | METHODS[method]
-    return metrics_of(atoll.simulate(task, case.sites(task), seed=seed, num_scores=1, **options))
+    share = 0.0 if method == "usual eps" else fading_eps.GRADIENT_SHARE
+    with patch.object(fading_eps, "GRADIENT_SHARE", share):
+        run = atoll.simulate(task, case.sites(task), seed=seed, num_scores=1, **options)
+    return metrics_of(run)
 
 
 def queue(cases: list[Case], seeds: list[int]) -> None:
@@ -123,8 +137,8 @@ def queue(cases: list[Case], seeds: list[int]) -> None:
 
 def print_table(group: str) -> None:
     """A decoder's loss is given above the baseline's, for each seed."""
-    print(f"| {group} | method | one machine | sites | rounds | bits per parameter and step |")
-    print("|---" * 6 + "|")
+    print(f"| {group} | method | one machine | sites | rounds | bits per value and step | time |")
+    print("|---" * 7 + "|")
     for case in GROUPS[group]():
         for method in case.methods:
             runs = RUNS.stored(case.name, method)
@@ -136,11 +150,12 @@ def print_table(group: str) -> None:
             if isinstance(case.problem(), Decoder):
                 above = [score / goal - 1 for score, goal in zip(scores, goals, strict=True)]
                 text = ", ".join(f"{100 * share:+.1f}" for share in above) + "%"
-            rounds, bits = (
-                fmean(run.get(key, math.nan) for run in runs.values()) for key in ("rounds", "bits")
+            rounds, bits, seconds = (
+                fmean(run.get(key, math.nan) for run in runs.values())
+                for key in ("rounds", "bits", "seconds")
             )
             cells = [case.name, method, f"{fmean(goals):.4g}", text, f"{rounds:.0f}", f"{bits:.2f}"]
-            print(f"| {' | '.join(cells)} |")
+            print(f"| {' | '.join(cells)} | {seconds:,.0f} s |")
     print()
 
 

@@ -20,6 +20,7 @@ from chips.island import (
     Site,
     StepEnd,
     elastic_island,
+    restarting_island,
     rigid_island,
 )
 
@@ -200,3 +201,10 @@ def test_jobs_agree_with_the_closed_form(chips: int) -> None:
         share = job.useful_slice_s / job.now_s / job.island.num_slices
         expected = CHIPS.step_s / (CHIPS.step_s + pause_s)
         assert share == pytest.approx(expected, abs=0.008)
+
+
+def test_atoll_site_loses_its_step_and_its_process_with_each_failure() -> None:
+    island = restarting_island(Site(100_000, 1.0, "seed"), CHIPS)
+    fails_at_s = island.failures.next_s()
+    assert island.step_ends(fails_at_s / 2) == StepEnd(island.num_slices, 0.0)
+    assert island.step_ends(fails_at_s) == StepEnd(0, CHIPS.restart_s, is_dead=True)

@@ -83,7 +83,16 @@ def test_short_run_is_told_what_to_expect(capsys):
     job = ("--params", "42M", "--pretrained", "--step-s", 15, "--accumulation", 8)
     assert plan(*job, "--steps", 40, "--gpus", 1) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert "8 merges this run is short for 4 sites" in said and "of one machine's gain" in said
+    assert "8 merges the model may be worse than one machine's" in said
+
+
+@pytest.mark.slow
+def test_lora_only_sends_its_adapters_and_needs_fewer_steps(capsys):
+    job = ("--params", "8B", "--lora-rank", 16, "--step-s", 15, "--accumulation", 8)
+    assert plan(*job, "--steps", 40, "--json") == 0
+    document = json.loads(capsys.readouterr().out)
+    assert document["trained_params"] == pytest.approx(41_943_040, rel=0.05), "as in Llama 3"
+    assert (document["rule"], document["outlook"]) == ("mean", [])
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,9 @@ def test_lost_site_is_missing_until_it_is_retired(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("atoll.core.syncer.causes.RECONNECTS_S", 0.1)
-    with serving(tmp_path, settings_of(), new=True) as service:
+    usual = settings_of()
+    for_two = replace(usual, protocol=replace(usual.protocol, M=2))
+    with serving(tmp_path, for_two, new=True) as service:
         invite = tmp_path / "run.invite"
         write_invite(invite, operators_invite(service.address.port))
         ann = begun(service.address.port, "ann")

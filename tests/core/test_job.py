@@ -87,6 +87,8 @@ def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
         for name, files in (("a", ""), ("b", "it writes elsewhere"))
     }
     lines = lines_of(sites)
-    assert [line.split()[0] for line in lines] == ["steps", "lr", "data", "model", "job", "files"]
-    assert "about 50 at each" in lines[0] and said in lines[1] and "b: it writes" in lines[5]
-    assert 'training = "supervised"' in lines[4] and "[job]" in lines[4]
+    subjects = [line.split()[0] for line in lines]
+    assert subjects == ["steps", "lr", "data", "model", "start", "job", "files"]
+    assert "about 50 at each" in lines[0] and said in lines[1] and "b: it writes" in lines[6]
+    assert "counts as pretrained" in lines[4] and "--start new" in lines[4]
+    assert 'training = "supervised"' in lines[5] and "[job]" in lines[5]

@@ -138,7 +138,7 @@ def test_commands_in_the_docs_are_valid(tmp_path: Path, monkeypatch: pytest.Monk
 
 def flaw(words: list[str]) -> str:
     """What is wrong with a command; empty if nothing is."""
-    if "atoll" in words[:8] and words[0] in ("python", "torchrun"):  # ... -m atoll
+    if "-m" in words and "atoll" in words[:8] and words[0] in ("python", "torchrun"):
         words = words[words.index("atoll") :]
     program, *rest = words
     if program == "atoll":

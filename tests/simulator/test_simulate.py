@@ -108,12 +108,21 @@ def test_callers_functions_decide_the_model(options: dict[str, Any]) -> None:
     assert weights_of(model).equal(weights_of(SHORT.first_model(0)))
 
 
-@pytest.mark.parametrize("kind", ["killed", "cut off", "hung"])
+@pytest.mark.parametrize("kind", ["killed", "replaced", "cut off", "hung"])
 def test_failing_site_comes_back_and_the_others_make_up_for_it(kind: Any) -> None:
     sites = [SimulatedSite(), SimulatedSite(failures=[Failure(kind, 40, 100)])]
     run = atoll.simulate(TASK, sites, syncer_failures=[Failure("killed", 200, 10)], num_scores=1)
     assert run.curve.score < 0.4 and run.status["epoch"] == 2
     assert 20 < run.site_steps[1] < (99 if kind == "cut off" else run.site_steps[0] - 20)
+
+
+def test_only_a_site_without_its_disk_downloads_the_whole_model() -> None:
+    def num_bytes(kind: Any) -> float:
+        sites = [SimulatedSite(), SimulatedSite(failures=[Failure(kind, 200, 1)])]
+        return 2 * atoll.simulate(TASK, sites, num_scores=1).bytes_per_site
+
+    fp32_bytes = 4 * len(weights_of(TASK.first_model(0)))
+    assert num_bytes("replaced") - num_bytes("killed") >= 0.8 * fp32_bytes
 
 
 def test_only_a_site_that_comes_back_warms_up() -> None:

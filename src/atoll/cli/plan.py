@@ -14,7 +14,7 @@ import typer
 from atoll.cli.output import AsJson, print_json
 from atoll.cli.plan_table import show_prediction
 from atoll.cli.quantities import parse_count
-from atoll.core.quality import is_short, outlook
+from atoll.core.quality import short_run_warning
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.lookup import file_of_run
 from atoll.launcher.config.plan_file import read_setup
@@ -29,7 +29,17 @@ def plan(
         Path | None,
         typer.Argument(help=r"A run, or a TOML file with [\[site]] tables, if sites differ."),
     ] = None,
-    params: Annotated[str, typer.Option(help="Size of the model, such as 12B.")] = "",
+    model: Annotated[
+        str,
+        typer.Option(help="A model's name on the Hugging Face Hub, or its directory."),
+    ] = "",
+    params: Annotated[str, typer.Option(help="Without --model: its size, such as 12B.")] = "",
+    lora_rank: Annotated[
+        int,
+        typer.Option(
+            min=0, help="Only LoRA adapters of this rank are trained.", show_default=False
+        ),
+    ] = 0,
     pretrained: Annotated[
         bool, typer.Option("--pretrained", help="All sites load the same pretrained model.")
     ] = False,
@@ -87,8 +97,8 @@ def plan(
         description = file_of_run(str(description), None) or description
         predicted = predict(read_setup(description))
     else:
-        if not params:
-            raise _missing_option_error("--params", example="12B")
+        if not (model or params):
+            raise _missing_option_error("--params", example="12B, or --model openai-community/gpt2")
         if not step_s:
             raise _missing_option_error("--step-s", example="3")
         # Build the tables that a TOML file would have, with identical sites.
@@ -105,7 +115,9 @@ def plan(
             "egress_per_gb": egress,
         }
         request: dict[str, Any] = {
-            "params": parse_count(params, "--params"),
+            "model": model,
+            "params": parse_count(params, "--params") if params else 0,
+            "lora_rank": lora_rank,
             "pretrained": pretrained,
             "site": [site | {"name": f"site-{number}"} for number in range(1, sites + 1)],
             "syncer": {
@@ -174,6 +186,7 @@ def _json_document(predicted: Prediction) -> dict[str, Any]:
     slow_links = predicted.interval.too_slow
     return {
         "command": "plan",
+        "trained_params": predicted.setup.params,
         "sync_interval": predicted.H,  # the steps between two merges of the same weights
         "first_sync_interval": predicted.first_H,
         "fragments": predicted.P,  # how many pieces the model is merged in
@@ -181,7 +194,7 @@ def _json_document(predicted: Prediction) -> dict[str, Any]:
         "uplinks": {site.name: predicted.uplink_of(site) for site in predicted.setup.sites},
         "downlink": predicted.downlink,
         "rounds": predicted.extent.rounds,
-        "outlook": [outlook(predicted.extent)] if is_short(predicted.extent) else [],
+        "outlook": [*filter(None, [short_run_warning(predicted.extent)])],
         "too_slow": {name: needed_mbit_s for name, (_, needed_mbit_s) in slow_links.items()},
         **{name: getattr(predicted, name) for name in JSON_FIELDS},
     }

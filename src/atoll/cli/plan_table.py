@@ -16,16 +16,18 @@ from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
+from rich.markup import escape
 from rich.table import Table
 
 from atoll.cli.output import table_console
 from atoll.cli.quantities import short_duration
 from atoll.core.ids import USUAL
 from atoll.core.method.interval_texts import WITH_BITS, bottleneck, shown_links
-from atoll.core.quality import ROUND_TRIALS, is_short, outlook
+from atoll.core.quality import ROUND_TRIALS, short_run_warning
 from atoll.core.settings import usual_H
 from atoll.core.wording import shown_speed
 from atoll.simulator.prediction import Prediction
+from atoll.simulator.prediction_input import Setup
 from atoll.simulator.round_traffic import HOUR_S, MEGABIT_BYTES
 from atoll.tensors.needs import DISK_SHARE
 
@@ -46,6 +48,7 @@ def show_prediction(predicted: Prediction) -> None:
         sites = ", ".join(shown_links(predicted.interval.too_slow).values())
         print(f"Too slow to wait for, so left out below: {sites}.\n")
     rows = [
+        _params_row(predicted.setup),
         _batch_row(predicted),
         Row("a round", f"{predicted.H:,} steps", _explain_round_length(predicted)),
         *_quality_rows(predicted),
@@ -58,8 +61,18 @@ def show_prediction(predicted: Prediction) -> None:
     ]
     table = Table(title="What to expect", title_justify="left", show_header=False, box=None)
     for row in rows:
-        table.add_row(*row)
+        table.add_row(*map(escape, row))
     table_console().print(table)
+
+
+def _params_row(setup: Setup) -> Row:
+    """How many parameters are trained, and so are sent in each round."""
+    count = f"{setup.params / 1e9:.3g}B" if setup.params >= 1e9 else f"{setup.params / 1e6:.3g}M"
+    note = f"all of {setup.model or 'the model'}. For LoRA, add --lora-rank"
+    if setup.lora_rank:
+        of = f"of {setup.model}" if setup.model else "of a typical model of that size"
+        note = f"LoRA of rank {setup.lora_rank} on all linear layers {of}"
+    return Row("trained parameters", count, note)
 
 
 def _batch_row(predicted: Prediction) -> Row:
@@ -119,8 +132,7 @@ def _quality_rows(predicted: Prediction) -> list[Row]:
     if extent.num_sites == 1:
         return []
     enough = f"with {extent.steps:,} steps at each site, which was enough for our small models"
-    # A run is "short" if it has fewer steps or rounds than all our experiments that trained well.
-    note = outlook(extent) if is_short(extent) else enough
+    note = short_run_warning(extent) or enough
     rows = [Row("the model", f"{extent.rounds:,} merges", note)]
     if extent.is_new_model:
         rows.append(_other_rounds_row(predicted))
@@ -189,7 +201,7 @@ def _syncer_rows(predicted: Prediction) -> list[Row]:
     setup = predicted.setup
     model = "a pretrained model"
     if not setup.pretrained:
-        model = "a new model; for fine-tuning, set `pretrained`"
+        model = "a new model; for fine-tuning, add --pretrained"
     uploads = f"{_format_bytes(predicted.upload_memory_bytes)} of it for uploads"
     if predicted.state_on_disk_bytes:
         uploads += f"; {_format_bytes(predicted.state_on_disk_bytes)} of state go to its disk"
@@ -248,9 +260,10 @@ def _start_rows(predicted: Prediction) -> list[Row]:
 
 def _data_parallel_row(predicted: Prediction) -> Row:
     """The comparison with ordinary data-parallel training over the same links."""
+    ratio = predicted.times_data_parallel
     return Row(
         "data-parallel",
-        f"{predicted.times_data_parallel:.1f} times slower",
+        f"{ratio:.1f} times slower" if ratio >= 1 else f"{1 / ratio:.1f} times faster",
         f"with these links a step would take {short_duration(predicted.data_parallel_step_s)}",
     )
 

@@ -74,6 +74,13 @@ def up(
             "sites have the same dataset.",
         ),
     ] = "",
+    start: Annotated[
+        str,
+        typer.Option(
+            metavar="KIND",
+            help="Whether the model is `new` or `pretrained`, if Atoll guesses wrong.",
+        ),
+    ] = "",
     allow_duplicate_work: Annotated[
         bool,
         typer.Option(
@@ -167,7 +174,7 @@ def up(
     """
     stated_choice = choice_in_options(continues=continues, is_new=is_new)
     # These two become keys of the run file's [run] and [launch] tables.
-    run_options = {"data": data, "allow_duplicate_work": allow_duplicate_work}
+    run_options = {"data": data, "start": start, "allow_duplicate_work": allow_duplicate_work}
     launch_options: dict[str, Any] = {
         "setup": setup,
         "secrets": secrets,
@@ -176,6 +183,7 @@ def up(
         "notify": notify,
         "wait_for_optimizer": wait_for_optimizer,
     }
+    launch_table = without_unset(launch_options) | ({"standbys": False} if no_standbys else {})
 
     def meet_machines(run: str, folder: RunFolder, places: list[str], store: str) -> None:
         confirm_host_keys(places, run, folder, accepts_host_keys)
@@ -188,8 +196,7 @@ def up(
         tables = {
             "run": {"run": name, "budget_steps": steps} | without_unset(run_options),
             "job": job_table(corrections or []),
-            "launch": without_unset(launch_options | {"command": shlex.join(words)})
-            | ({"standbys": False} if no_standbys else {}),
+            "launch": launch_table | {"command": shlex.join(words)},
         }
         folder = RunFolder(directory) if directory else folder_named(name)
         written = [read_place(site) for site in sites]
@@ -202,17 +209,7 @@ def up(
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
         )
-    elif any(
-        [
-            name,
-            steps,
-            corrections,
-            gpus,
-            no_standbys,
-            *run_options.values(),
-            *launch_options.values(),
-        ]
-    ):
+    elif any([name, steps, corrections, gpus, *run_options.values(), launch_table]):
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
     else:  # the only word names a run file, or an existing run
         source = read_run_file(words[0], directory, continues)

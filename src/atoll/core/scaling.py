@@ -50,6 +50,9 @@ class Scaling(NamedTuple):
     (`workload/loop_orders.py`)."""
     beta2_power: float = 1.0
     """Adam's beta2 is raised to this power, see `scaled_beta2`."""
+    is_new_model: bool = False
+    """Whether the run trains from random weights. An Adam that starts late then gets a larger
+    `eps` (`learner/fading_eps.py`)."""
 
 
 def outer_momentum(num_sites: int) -> float:

@@ -46,6 +46,8 @@ BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """The *budget* is the run's length. A run file sets at most one of these keys."""
 LARGEST_BUDGET = 10**15
 """The budget is sent as JSON, where integers are exact up to 9 * 10**15."""
+SMALLEST_FACTOR = 0.1
+"""The lowest `rate_factor` that a run file may set."""
 LARGEST_FACTOR = 100
 """The most that a run may multiply its sites' learning rate by."""
 LEAVE_S = 25.0
@@ -318,8 +320,8 @@ class RunSettings:
     starts."""
     rate_factor: float | Literal["auto"] = "auto"
     """What the sites multiply their learning rate by. 1 turns that off. Another number applies to
-    any model and optimizer, without a ceiling. If you set `[merge] rule` or `[outer]`, `auto` means
-    1."""
+    any model and optimizer, without a ceiling. 0.5 helps a new model whose rounds are long. If you
+    set `[merge] rule` or `[outer]`, `auto` means 1."""
     divide_batch: bool = True
     """Whether each site trains on a part of the config's batch. With `false`, each site gets the
     whole batch: trainers then divide the steps, and other loops save no time."""
@@ -335,6 +337,8 @@ class RunSettings:
     """Minimum wait for the next fragment of version 0 before asking another learner."""
     fragment_sizes: tuple[int, ...] = field(default=(), metadata=INTERNAL)
     """Elements per fragment, used to weight averages over fragments. Empty means equal sizes."""
+    is_lora: bool = field(default=False, metadata=INTERNAL)
+    """Whether only LoRA adapters are trained. They need fewer steps (`quality.py`)."""
     up_bytes: int = field(default=0, metadata=INTERNAL)
     """What a learner uploads in a round of all fragments. With 0, links don't set the sync
     interval.
@@ -447,10 +451,10 @@ def _check_run(run: RunSettings) -> None:
         seconds = getattr(run, name)
         if not 0 < seconds < math.inf:
             raise SettingsError(f"{name} = {seconds!r} must be a number of seconds above 0")
-    if run.rate_factor != "auto" and not 1 <= run.rate_factor <= LARGEST_FACTOR:
+    if run.rate_factor != "auto" and not SMALLEST_FACTOR <= run.rate_factor <= LARGEST_FACTOR:
         raise SettingsError(
-            f"rate_factor = {run.rate_factor!r} must be 'auto', or a number from 1 to "
-            f"{LARGEST_FACTOR}. With 1, the sites use their configs' learning rate"
+            f"rate_factor = {run.rate_factor!r} must be 'auto', or a number from "
+            f"{SMALLEST_FACTOR} to {LARGEST_FACTOR}. With 1, the config's learning rate is used"
         )
     if not 0 <= run.done_before <= 1:
         raise SettingsError(f"done_before = {run.done_before!r} must be a share from 0 to 1")

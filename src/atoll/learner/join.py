@@ -287,7 +287,7 @@ def _start_optimizers(
     if not is_under_way:
         return "the optimizer starts fresh, because the run is new"
     for steps in scaled:
-        steps.warm_up()
+        steps.warm_up(ranks.exchange)
     return f"the optimizer starts fresh, with a warm-up of {REWARM_STEPS} steps"
 
 

@@ -56,6 +56,12 @@ def is_known_to_scale(optimizer: Optimizer) -> bool:
     return bool(KNOWN_TO_SCALE.fullmatch(_name_of(optimizer)))
 
 
+def adam_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """The parameter groups that Adam or a variant of it trains, such as nanochat's `MuonAdamW`."""
+    groups = optimizer.param_groups if "Adam" in _name_of(optimizer) else []
+    return [group for group in groups if "betas" in group and "eps" in group]
+
+
 def _name_of(optimizer: Optimizer) -> str:
     """An optimizer's class name. For DeepSpeed's, it is that of the optimizer inside."""
     return getattr(optimizer, "inner_name", type(optimizer).__name__)

@@ -4,7 +4,8 @@ When fine-tuning, sites multiply their learning rate by a factor that the syncer
 (`core/workload/learning_rate.py`). They also shorten Adam's momentum, so that it spans the same
 share of the run as on one machine: with four sites and whole batches, a beta1 of 0.9 becomes
 `0.9 ** 4 = 0.66`. When training a new model, sites only raise Adam's beta2. In both cases, an
-optimizer that has lost its state warms up again.
+optimizer that has lost its state warms up again. For a new model, it also gets a larger `eps`
+(`fading_eps.py`).
 
 **The ceiling.** A learning rate that is already high can't be multiplied: MiniLM stops learning at
 1.7e-3. Adam changes every weight by about the learning rate, so a layer's output changes by the
@@ -35,7 +36,14 @@ from atoll.core.scaling import (
     scaled_beta2,
     scaled_learning_rate,
 )
-from atoll.learner.optimizer_facts import is_adam_like, is_known_to_scale, rate_of
+from atoll.learner.fading_eps import Exchange, FadingEps
+from atoll.learner.optimizer_facts import (
+    adam_groups,
+    has_state,
+    is_adam_like,
+    is_known_to_scale,
+    rate_of,
+)
 from atoll.tensors.layout import Layout
 
 REWARM_STEPS = 20
@@ -84,17 +92,31 @@ class ScaledSteps:
         self._warm_up_step = REWARM_STEPS
         """The number of the next step in the warm-up. It stays at `REWARM_STEPS` afterwards."""
         self._may_scale_beta2 = is_known_to_scale(optimizer)
+        self._eps: FadingEps | None = None
+        """None unless the optimizer is an Adam that has lost its state."""
 
     def hook(self) -> list[RemovableHandle]:
         """Register the hooks, and return their handles."""
         return [
             self._optimizer.register_step_pre_hook(self._before_step),
             self._optimizer.register_step_post_hook(self._after_step),
+            self._optimizer.register_load_state_dict_post_hook(self._after_loading),
         ]
 
-    def warm_up(self) -> None:
-        """Use lower learning rates for the next `REWARM_STEPS` steps."""
+    def warm_up(self, exchange: Exchange = lambda own: [own]) -> None:
+        """Go easy on an optimizer that starts without state in a run that is under way.
+
+        It gets lower learning rates for the next `REWARM_STEPS` steps. `exchange` gathers a value
+        from each of the site's processes.
+        """
         self._warm_up_step = 1
+        if adam_groups(self._optimizer):
+            self._eps = FadingEps(self._optimizer, exchange)
+
+    def _after_loading(self, optimizer: Optimizer) -> None:
+        """A script may restore its checkpoint after it has joined."""
+        if has_state([optimizer]):
+            self._warm_up_step, self._eps = REWARM_STEPS, None
 
     # Otherwise a compiled `optimizer.step` would compile Atoll too.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -132,15 +154,13 @@ class ScaledSteps:
         before the factor. The model's ceiling only restricts what the factor adds.
         """
         self._restore()  # in case the last step raised
-        factor, beta1_power, rate_limit, beta2_power = self._scaling()
+        factor, beta1_power, rate_limit, beta2_power, is_new_model = self._scaling()
         # `multiplier` lowers the learning rate: for the warm-up, and to stay below the run's limit.
         multiplier = self._warm_up_step / REWARM_STEPS
         if rate_limit < NO_LIMIT and rate_of(self._optimizer) > rate_limit:
             multiplier *= rate_limit / rate_of(self._optimizer)
-        if factor == beta1_power == beta2_power == multiplier == 1:
-            return  # nothing to change
         for group in self._optimizer.param_groups:
-            if group.get("lr") is not None:
+            if group.get("lr") is not None and not factor == multiplier == 1:
                 ceiling = self._ceiling if is_adam_like(group) else math.inf
                 self._change(group, "lr", _scaled_rate(group["lr"], factor, ceiling) * multiplier)
             if "betas" in group and beta1_power > 1:
@@ -149,6 +169,22 @@ class ScaledSteps:
             if "betas" in group and beta2_power < 1 and self._may_scale_beta2:
                 beta1, beta2 = group["betas"]
                 self._change(group, "betas", (beta1, scaled_beta2(beta2, beta2_power)))
+        if self._eps is not None and is_new_model:
+            self._raise_eps(self._eps)
+
+    def _raise_eps(self, eps: FadingEps) -> None:
+        if not eps.extra and self._warm_up_step < REWARM_STEPS:
+            eps.measure()
+        groups = adam_groups(self._optimizer)
+        eps.fade(beta2=float(groups[0]["betas"][1]))
+        for group in groups:
+            if eps.extra > group["eps"]:
+                value = group["eps"] + eps.extra
+                # A learning rate is a tensor if the step is compiled. Each new value of a plain
+                # number would compile it again.
+                if isinstance(group["lr"], torch.Tensor):
+                    value = torch.full_like(group["lr"], value)
+                self._change(group, "eps", value)
 
     def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._original_settings.append((group, key, group[key]))

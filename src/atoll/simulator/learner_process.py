@@ -53,6 +53,8 @@ class LearnerProcess:
         """The queue of the site's uploads."""
         self.down = Lane()
         """The queue of the site's downloads."""
+        self.on_disk: dict[int, int] = {}
+        """For each fragment, the version that an earlier process has left on the site's disk."""
         self._reset_process()
 
     # ------------------------------------------------------------ the process
@@ -85,8 +87,14 @@ class LearnerProcess:
         )
         self.tell(join)
 
-    def kill(self) -> None:
-        """Simulate SIGKILL: the process is gone, with everything in its memory."""
+    def kill(self, keeps_disk: bool = False) -> None:
+        """Simulate SIGKILL: the process is gone, with everything in its memory.
+
+        With `keeps_disk`, the next process finds the versions that this one has installed.
+        """
+        holdings = enumerate(self.core.state.holdings)
+        installed = {number: holding.base for number, holding in holdings if holding.base >= 0}
+        self.on_disk = self.on_disk | installed if keeps_disk else {}
         if not self.alive:
             return
         self.alive = False

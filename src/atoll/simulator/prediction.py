@@ -135,9 +135,7 @@ class Prediction(SyncerLoad):
         steps = round(fmean(training_s / site.step_s for site in sites))
         fastest_steps = round(training_s / self.step_s)
         rounds = self._rounds_within(fastest_steps) + LAST_ROUND  # one more ends the run
-        return Extent(
-            is_new_model=not setup.pretrained, num_sites=len(sites), steps=steps, rounds=rounds
-        )
+        return Extent(not setup.pretrained, len(sites), steps, rounds, bool(setup.lora_rank))
 
     def hourly(self) -> dict[str, float]:
         """The hourly cost once the rounds have their full length, by category."""

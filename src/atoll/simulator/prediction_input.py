@@ -8,12 +8,13 @@ field's name is a key of that file, and its annotation gives the limits that are
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
 from atoll.core.settings import SettingsError
+from atoll.simulator import model_size
 from atoll.syncer.settings_tables import from_table
 
 TOKENS_PER_PARAM = 20
@@ -96,7 +97,8 @@ class Bucket:
 class Setup:
     """The run to predict. Without `tokens` or `steps`, it has 20 tokens per parameter."""
 
-    params: Count
+    params: Annotated[int, Meta(ge=0)]
+    """In a file, the model's size. `setup_from` replaces it with the size of what is trained."""
     sites: tuple[PredictedSite, ...]
     syncer: SyncerPlace = field(default_factory=SyncerPlace)
     bucket: Bucket | None = None
@@ -109,6 +111,10 @@ class Setup:
     """Whether all sites load the same pretrained model. Otherwise the model is new."""
     dtype: Literal["bf16", "fp32"] = "bf16"
     """The dtype of the model's weights."""
+    model: str = ""
+    """Instead of `params`: the model's name on the Hugging Face Hub, or its directory."""
+    lora_rank: Annotated[int, Meta(ge=0)] = 0
+    """The rank of the LoRA adapters on all linear layers; 0 if the whole model is trained."""
 
     def __post_init__(self) -> None:
         if not self.sites:
@@ -130,7 +136,20 @@ def setup_from(plain: Mapping[str, Any]) -> Setup:
     tables = {"sites" if key == "site" else key: value for key, value in plain.items()}
     if isinstance(tables.get("sites"), list):
         tables["sites"] = [_with_download_speed(site) for site in tables["sites"]]
-    return from_table(Setup, tables, strict=False)
+    return _with_trained_params(from_table(Setup, {"params": 0, **tables}, strict=False))
+
+
+def _with_trained_params(setup: Setup) -> Setup:
+    """Set `params` to the number of parameters that are trained, and so are merged."""
+    if bool(setup.params) == bool(setup.model):
+        raise SettingsError("set either the model's size (params) or its name (model)")
+    params, is_pretrained = setup.params, setup.pretrained or bool(setup.lora_rank)
+    if setup.model:
+        params = model_size.count_params(setup.model, setup.lora_rank)
+        is_pretrained |= model_size.has_weights(setup.model)
+    elif setup.lora_rank:
+        params = model_size.estimate_lora_params(params, setup.lora_rank)
+    return replace(setup, params=params, pretrained=is_pretrained)
 
 
 def _with_download_speed(site: Any) -> Any:

@@ -53,6 +53,8 @@ class TransferringNode(Protocol):
     """The queue of the site's uploads."""
     down: Lane
     """The queue of the site's downloads."""
+    on_disk: dict[int, int]
+    """For each fragment, the version that an earlier process has left on the site's disk."""
     next_defect: str
     """What is wrong with the next upload, such as "checksum"; empty if nothing is."""
 
@@ -112,6 +114,8 @@ class SimulatedTransfers:
         held_version = NO_VERSION if order.full else node.core.state.holdings[fragment].newest_here
         if held_version == NO_VERSION:  # the download replaces all values
             self._fragments_from_own_weights.discard(fragment)
+            if not order.full:  # unless the site still has a version from before its restart
+                held_version = node.on_disk.get(fragment, NO_VERSION)
         self._check_own_weights(fragment)
         num_bytes = 0
         if version != NO_VERSION:

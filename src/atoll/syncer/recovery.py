@@ -98,6 +98,7 @@ def _with_model_sizes(settings: SyncerSettings, layout: Layout) -> RunSettings:
         settings.run,
         layout=layout.fingerprint(),
         fragment_sizes=sizes,
+        is_lora=layout.is_lora,
         up_bytes=model_bytes(up_codec),
         down_bytes=model_bytes(down_codec),
         # Only a run with int4 in both directions may switch to fewer bits.

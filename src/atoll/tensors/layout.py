@@ -95,6 +95,11 @@ class Layout:
     def numel(self) -> int:
         return sum(spec.numel for spec in self.tensors)
 
+    @property
+    def is_lora(self) -> bool:
+        """Whether all trained parameters belong to LoRA adapters, judging by their names."""
+        return all("lora" in spec.name.lower() for spec in self.tensors if not spec.is_buffer)
+
     @cached_property
     def tiles(self) -> tuple[tuple[Tile, ...], ...]:
         """The tiles of each fragment."""

@@ -41,9 +41,9 @@ def start_of(
     tensors for which `is_varied` is true, and `setting` is `[run] start`.
     """
     if setting == "new":
-        return "new", "as set in the run file"
+        return "new", "by the setting `start`"
     if setting == "pretrained":
-        return "trained", "as set in the run file"
+        return "trained", "by the setting `start`"
     parameters = [tensor for tensor in layout.tensors if tensor.numel > 1 and not tensor.is_buffer]
     norms = [parameter.name for parameter in parameters if is_norm(parameter)]
     num_frozen = len(layout.frozen_digests)

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from atoll.core import effects as fx
@@ -876,6 +876,7 @@ def random_event(dice: random.Random, core: SyncerCore) -> Any:
 
 
 @given(st.integers(0, 1_000_000))
+@example(120)  # restarts just after the last initial weights were stored
 @pytest.mark.slow
 def test_restored_core_behaves_the_same_for_random_events(seed: int) -> None:
     dice, now_s, epoch = random.Random(seed), 0.0, 1
@@ -893,7 +894,7 @@ def test_restored_core_behaves_the_same_for_random_events(seed: int) -> None:
         if isinstance(event, ev.Tick):
             assert core.next_deadline_s() > now_s
         assert check_syncer(core.state) == []
-        if number % 20 == 0:
+        if number % 20 == 0 or isinstance(event, ev.InitialStored):  # which is on disk too
             kept = core.durable()
         if dice.random() < 0.02:
             epoch += 1

@@ -17,7 +17,9 @@ from atoll.core.states import AWAY, LIVE
 from atoll.core.syncer.causes import causes_of
 from atoll.core.syncer.state import SyncerState, new_state
 from atoll.core.troubles import ANOTHER_MODEL, LOSSY, MESSAGES, UNSENT
+from atoll.core.workload.absences import spare_sites
 from atoll.core.workload.state import Missing
+from pair import sail
 
 H = 8
 
@@ -113,3 +115,19 @@ def test_all_causes_are_listed_with_the_most_important_first() -> None:
     assert {*found["troubles"]} == {"a", "b", "c"}
     state.now_s = 5000.0
     assert {*causes(state, "a")["troubles"]} == {"a", "c"}, "the second learner has stopped trying"
+
+
+@pytest.mark.parametrize(
+    ("lost", "data", "is_degraded"),
+    [("c", "iid", False), ("b", "iid", True), ("c", "non-iid", True)],
+)
+def test_run_is_not_degraded_without_a_site_that_came_on_top(
+    lost: str, data: str, is_degraded: bool
+) -> None:
+    run = sail([1.0] * 3, run={"data": data}, M=2).go(30)
+    run[lost].kill()
+    core = run.go(300).syncer
+    spare = spare_sites(core.state.workload, core.settings, core.run)
+    found = causes_of(core.state, {}, core.state.now_s, str, spare)
+    assert found["missing"] == [lost] and bool(found["degraded"]) == is_degraded
+    assert ("goes on without c" in core.status()["remark"]) != is_degraded

@@ -50,23 +50,27 @@ def test_forty_steps_at_four_sites_are_told_at_the_start_and_at_the_end(
     run = four_sites(steps, accumulation)
     expected = run["a"].core.state.run.extent
     assert expected.steps == 40
-    assert run.syncer.status()["changes"][-1].startswith("expect this run is short for 4 sites")
+    assert run.syncer.status()["changes"][-1].startswith("expect the model may be worse")
     assert not run.syncer.status()["outlook"]
     said = outlook_at_end(run)
-    assert "the sites took 40 steps" in said and "of one machine's gain" in said
+    assert "and this one has 40: train longer" in said
     assert run.syncer.state.fragments[0].version == pytest.approx(expected.rounds, abs=1)
 
 
 def test_end_goes_by_the_rounds_that_have_happened() -> None:
-    run = four_sites(40, link=Link(up_bytes_s=60, down_bytes_s=60))
-    said = outlook_at_end(run)
-    assert "with 2 merges" in said or "with 3 merges" in said
+    run = four_sites(40, link=Link(up_bytes_s=40, down_bytes_s=40), is_lora=True)
+    assert "can need 3 merges, and this one has 2" in outlook_at_end(run)
+
+
+def test_short_lora_fine_tune_is_told_nothing() -> None:
+    run = four_sites(40, is_lora=True)
+    assert "expect" not in run.syncer.status()["changes"][-1] and not outlook_at_end(run)
 
 
 def test_run_that_goes_on_is_judged_as_a_whole() -> None:
     run = four_sites(2000, done_before=0.99)
     assert run["a"].core.state.run.extent.steps == 2000
-    assert "the sites took 20 steps" not in outlook_at_end(run)
+    assert "steps at each" not in outlook_at_end(run)
 
 
 def test_reinforcement_learning_is_told_nothing() -> None:

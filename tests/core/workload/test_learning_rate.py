@@ -196,7 +196,7 @@ def test_run_with_its_own_outer_step_is_only_scaled_on_request(
     assert settings_from({"run": {"run": "reef"}} | tables).run.rate_factor == expected
 
 
-@pytest.mark.parametrize("wrong", [0, 0.5, 1000, float("nan"), "off"])
+@pytest.mark.parametrize("wrong", [0, 0.05, 1000, float("nan"), "off"])
 def test_impossible_factor_is_refused(wrong: object) -> None:
     with pytest.raises(SettingsError, match="rate_factor"):
         settings_from({"run": {"run": "reef", "rate_factor": wrong}})

@@ -7,7 +7,8 @@ to the run's status, which the logs, `atoll watch` and the dashboard show.
 Three causes need some background:
 
     MISSING    An expected site has left, or has been *away* (disconnected) for `RECONNECTS_S`. If
-               no site is here and none has finished, the cause is `ALL_MISSING` instead.
+               no site is here and none has finished, the cause is `ALL_MISSING` instead. A site
+               that came on top of the run's first M doesn't count: it was spare compute.
     OLD_COPY   The syncer was started from an old copy of the run, such as a backup. It refuses the
                sites that have seen newer versions of the model.
     DISPUTED   A second process wants to join under the name of a live site, and is refused.
@@ -18,7 +19,7 @@ the affected sites.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from atoll.core import problems
@@ -59,11 +60,13 @@ def causes_of(
     blamed: Mapping[str, Reason],
     now_s: float,
     clock: Callable[[float], str],
+    spare: Collection[str] = (),
 ) -> dict[str, Any]:
     """The part of the run's status that says what is wrong.
 
-    `blamed` has the sites whose work has recently been unusable, with the reasons. `clock` formats
-    a time of the core as a time of day. The result has these keys:
+    The run isn't degraded without the `spare` sites. `blamed` has the sites whose work has recently
+    been unusable, with the reasons. `clock` formats a time of the core as a time of day. The result
+    has these keys:
 
         degraded            one line of text for each cause, most important first
         degraded_problems   the same causes, encoded for programs
@@ -78,7 +81,8 @@ def causes_of(
         for name, absence in absences.items()
         if name not in ahead_of_syncer  # those aren't missing: they are here, but are refused
     }
-    sites_by_cause = _sites_by_cause(state, blamed, ahead_of_syncer, missing, now_s)
+    needed = {name: text for name, text in missing.items() if name not in spare}
+    sites_by_cause = _sites_by_cause(state, blamed, ahead_of_syncer, needed, now_s)
     causes = [(code, sites) for code, sites in sites_by_cause.items() if sites]
     troubles: dict[str, str] = {}
     for code, sites in causes:

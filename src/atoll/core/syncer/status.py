@@ -33,6 +33,7 @@ from atoll.core.workload import (
     share_status,
     shares,
 )
+from atoll.core.workload.absences import spare_sites
 from atoll.core.workload.amounts import Count
 from atoll.core.workload.changes import SiteChanges, lines_of
 from atoll.core.workload.orders import progress_for
@@ -122,6 +123,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or state.workload.disagreement()
         or _too_few_remark(state, settings, run)
         or _downloading_remark(state)
+        or _spare_remark(state, settings, run)
         or bad_fit
         or share_status.describe_slowest_data(state.workload, settings, run)
         or interval_why
@@ -202,6 +204,12 @@ def _away_remark(state: SyncerState) -> str:
     """A remark for a site's first seconds away, before it makes the run degraded."""
     names = state.roster.names(AWAY)
     return f"waiting for {enumerated(names)} to reconnect" if names else ""
+
+
+def _spare_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """A remark if sites have left that came on top of the first M."""
+    names = sorted(spare_sites(state.workload, settings, run) & {*state.workload.missing})
+    return f"goes on without {enumerated(names)}, which had joined later" if names else ""
 
 
 def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:

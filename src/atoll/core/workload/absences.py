@@ -24,7 +24,7 @@ Nothing here changes the state. `records.py` does that when it applies the log's
 from __future__ import annotations
 
 from atoll.core.method.interface import Fields, MemberView, Recorder
-from atoll.core.settings import RunSettings
+from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import TRAINING
 from atoll.core.workload import shares
 from atoll.core.workload.state import WorkloadState
@@ -50,6 +50,15 @@ def _has_merged_by_shares(state: WorkloadState) -> bool:
     """Whether the latest merge of any fragment was weighted by the datasets' shares."""
     # Only such a merge stores how many steps each dataset is ahead of the others.
     return any(fragment.data_lead_steps for fragment in state.view.fragments)
+
+
+def spare_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> set[str]:
+    """The sites that came on top of the run's first M, and have no data that only they can train.
+    The run is as it was planned without them.
+    """
+    if shares.is_non_iid(state, run) or state.length.has_several_datasets:
+        return set()
+    return {name for name, site in state.sites.items() if site.seat >= settings.M}
 
 
 def expects_a_site_back(state: WorkloadState, run: RunSettings) -> bool:

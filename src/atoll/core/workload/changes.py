@@ -8,9 +8,10 @@ A site prints its own lines at its first step. The syncer builds the same lines 
     lr     1.4 times the config's, so up to 0.00028 in place of 0.0002
     data   the sites share out the loader's batches. The script's seed is replaced
     model  it received 8 samples in the first step
+    start  the model counts as pretrained. If it is new, ...
     files  b: it writes to out-b, because a writes to out
     job    training = "supervised". To correct that, ...
-    expect this run is short for 4 sites. With 120 steps and 19 merges, ...
+    expect the model may be worse than one machine's, because ...
 
 This file decides nothing. It words the site's `Plan` (its job, and what `core/job.py` assigned to
 it) and the run's latest `RunProgress`. The *config* is the user's training as one machine would run
@@ -32,7 +33,7 @@ from atoll.core.batch_slices import WHOLE
 from atoll.core.job import MIN_SLICE_SAMPLES, PLACEHOLDER_RULES, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
-from atoll.core.quality import is_short, outlook
+from atoll.core.quality import short_run_warning
 from atoll.core.received import NOTHING, Received
 from atoll.core.scaling import scaled_beta2, scaled_learning_rate
 from atoll.core.wording import enumerated
@@ -51,6 +52,7 @@ COUNTS_SAMPLES = (
     "then write its length as {length:N}"
 )
 WHOLE_STREAM = "Every site still reads and decodes the whole stream"
+TO_START = 'repeat your `atoll up` with --new --start {0} (by hand: [run] start = "{0}")'
 TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
 PLACEHOLDER_STEPS: Mapping[BatchRule, str] = {
     # `{batch:N}` has divided the batch:
@@ -108,8 +110,7 @@ class SiteChanges:
             sentences = {"lr": self._learning_rate(Plan())} if is_scaled else {}
         else:
             sentences = self._describe_plan(plan)
-        if is_short(self.run.extent):  # too few expected steps or rounds for a good model
-            sentences["expect"] = outlook(self.run.extent)
+        sentences["expect"] = short_run_warning(self.run.extent)
         return {subject: text for subject, text in sentences.items() if text}
 
     def _describe_plan(self, plan: Plan) -> dict[str, str]:
@@ -121,6 +122,7 @@ class SiteChanges:
             "lr": self._learning_rate(plan),
             "data": self._data(plan),
             "model": self._model(),
+            "start": self._start(),
             "files": plan.remarks.files,
             "job": f"{', '.join(facts)}. {TO_CORRECT}",
         }
@@ -206,6 +208,14 @@ class SiteChanges:
         samples = self.received.first_step_samples
         later = ", before slices began" if self._has_slices else ""
         return f"it received {samples:,} sample{'s' * (samples > 1)} in the first step{later}"
+
+    def _start(self) -> str:
+        """Whether the model counts as new, which Atoll mostly guesses from its norm layers."""
+        if self.run.scaling.is_new_model:
+            return f"the model counts as new. If it is pretrained, {TO_START.format('pretrained')}"
+        if self.run.extent.is_lora:  # there is no doubt
+            return ""
+        return f"the model counts as pretrained. If it is new, {TO_START.format('new')}"
 
     def _data(self, plan: Plan) -> str:
         reading, data = plan.assignment.reading, plan.job.data

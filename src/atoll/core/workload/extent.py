@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.arithmetic import total
-from atoll.core.quality import LAST_ROUND, UNKNOWN, Extent, is_short, outlook
+from atoll.core.quality import LAST_ROUND, UNKNOWN, Extent, short_run_warning
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, UNCHECKED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.workload.length import Length
@@ -44,7 +44,7 @@ def expected(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
         whole_length = length.skipped(run) + length.total(run)  # before and after a resume
         steps_per_site = round(whole_length / step_size / num_sites)
     rounds = settings.rounds_within(steps_per_site, _steps_that_links_need(state)) + LAST_ROUND
-    return Extent(state.trains_new_model, num_sites, steps_per_site, rounds)
+    return Extent(state.trains_new_model, num_sites, steps_per_site, rounds, run.is_lora)
 
 
 def _mean_step_size(state: WorkloadState, run: RunSettings) -> float:
@@ -71,11 +71,8 @@ def short_run_warnings(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings
 ) -> list[str]:
     """For the summary of a complete run: what to expect of its model, if it was short."""
-    extent = _achieved(state, settings, run)
-    if state.view.outcome != "complete" or not is_short(extent):
-        return []
-    text = f"the sites took {extent.steps:,} steps on average, with {extent.rounds:,} merges"
-    return [f"{text}: {outlook(extent)}"]
+    warning = short_run_warning(_achieved(state, settings, run))
+    return [warning] if warning and state.view.outcome == "complete" else []
 
 
 def _achieved(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Extent:
@@ -90,7 +87,7 @@ def _achieved(state: WorkloadState, settings: ProtocolSettings, run: RunSettings
     mean_rounds = total(merges_by_fragment) / len(merges_by_fragment)
     scale = 1 + state.length.skipped(run) / merged_length  # adds the part before a resume
     steps, rounds = round(scale * mean_steps), round(scale * mean_rounds)
-    return Extent(state.trains_new_model, num_sites, steps, rounds)
+    return Extent(state.trains_new_model, num_sites, steps, rounds, run.is_lora)
 
 
 def _num_seats_with_work(state: WorkloadState) -> int:

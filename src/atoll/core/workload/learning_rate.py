@@ -101,6 +101,7 @@ def of_member(
         momentum_power=beta1_power,
         learning_rate_limit=limit,
         beta2_power=beta2_power,
+        is_new_model=state.trains_new_model,
     )
 
 

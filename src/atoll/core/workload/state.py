@@ -39,7 +39,7 @@ from atoll.core.method.interface import MemberView, RunView
 from atoll.core.plans import NO_PLAN, Plan, difference
 from atoll.core.quality import UNKNOWN, Extent
 from atoll.core.received import StreamWindow
-from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM
+from atoll.core.scaling import NEW_GAME, NEW_MODEL, OUTER_MOMENTUM
 from atoll.core.settings import RunSettings
 from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook
@@ -325,7 +325,7 @@ class WorkloadState(_WithView):
         """Whether the model is trained from scratch, according to the last merge or to the first
         site's report, which is known sooner.
         """
-        return self.view.is_new_model or self.first_training_kind == NEW_MODEL
+        return self.view.is_new_model or self.first_training_kind in (NEW_MODEL, NEW_GAME)
 
     @property
     def given_up(self) -> list[str]:

@@ -42,14 +42,15 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
         for table in tables
         for name in names_of(table["name"], table.get("count", 1))
     ]
-    if "params" not in plain or not all("step_s" in site for site in sites):
+    if not {"params", "model"} & {*plain} or not all("step_s" in site for site in sites):
         raise SettingsError(
             "`atoll plan` needs the model's size and the sites' speed: add params = 1e9 at the "
             "top, and step_s = 2 and up_mbit_s = 100 to each [[site]], with your own values"
         )
     length = {}
-    if "tokens" not in plain and "steps" not in plain:  # use the budget in [run] instead
-        run = file.settings["run"]
-        length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
+    if "tokens" not in plain and "steps" not in plain:  # use the run's length instead
+        run, job = file.settings["run"], file.settings.get("job", {})
+        steps = run.get("budget_steps", job.get("steps", 0))
+        length = {"tokens": run.get("budget_tokens", 0), "steps": steps}
     syncer = only(plain.get(SYNCER, {}), prediction_input.SyncerPlace)
     return {**length, **only(plain, prediction_input.Setup), SYNCER: syncer, "site": sites}

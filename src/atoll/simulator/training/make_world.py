@@ -87,7 +87,8 @@ def schedule_failures(
             set_miscount = partial(setattr, node, "boast")  # the factor on its reported samples
             # For each kind of failure: how it begins, and how it ends.
             actions: dict[str, tuple[Callable[[], None], Callable[[], None]]] = {
-                "killed": (node.kill, node.revive),
+                "killed": (partial(node.kill, keeps_disk=True), node.revive),
+                "replaced": (node.kill, node.revive),
                 "cut off": (node.cut_link, node.restore_link),
                 "hung": (partial(node.stall, min(failure.for_s, FOREVER_S)), lambda: None),
                 "miscounting": (partial(set_miscount, MISCOUNT_FACTOR), partial(set_miscount, 1)),

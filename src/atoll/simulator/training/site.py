@@ -13,7 +13,7 @@ from atoll.core.settings import SettingsError
 from atoll.simulator.network import Link
 from atoll.tensors.pieces import Piece
 
-FailureKind = Literal["killed", "cut off", "hung", "miscounting"]
+FailureKind = Literal["killed", "replaced", "cut off", "hung", "miscounting"]
 MEGABIT_BYTES = 1e6 / 8
 
 
@@ -24,9 +24,10 @@ class Failure:
     """
 
     kind: FailureKind
-    """A `killed` site restarts with a fresh optimizer. A site that is `cut off` keeps training
-    without a connection. A `hung` site takes no steps. A `miscounting` site reports 50 times as
-    many samples as it trains on."""
+    """A `killed` site restarts with a fresh optimizer, and downloads the merges that it has missed.
+    A `replaced` site has also lost its disk, so it downloads the whole model. A site that is `cut
+    off` keeps training without a connection. A `hung` site takes no steps. A `miscounting` site
+    reports 50 times as many samples as it trains on."""
     at_s: float
     for_s: float = math.inf
 
