@@ -163,9 +163,9 @@ class Teardown:
         self._fetch_model(self._output_folder(), ExportOptions(out, partial=True, fp32=True))
 
     def _output_folder(self) -> OutputFolder:
-        invite = self.run.invite()
+        known_by = self.run.syncer or self.run.invite()
         # The run's first ID, because a rescued run keeps its output folder.
-        run_ids = self.run.folder.run_ids or [invite.run_id if invite else ""]
+        run_ids = self.run.folder.run_ids or [known_by.run_id if known_by else ""]
         return OutputFolder(self.run.name, run_ids[0], self.say)
 
     @contextmanager
