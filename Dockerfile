@@ -7,7 +7,7 @@
 #
 # Built and run with buildah, on a Debian 12 base with Python 3.11 and a local CPU wheel of torch.
 # Docker itself, the default BASE and TORCH, and the GPU variant are untested.
-ARG BASE=python:3.12-slim
+ARG BASE=python:3.15-slim
 FROM $BASE
 ARG TORCH="torch --index-url https://download.pytorch.org/whl/cpu"
 RUN pip install --no-cache-dir --no-deps $TORCH

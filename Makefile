@@ -1,6 +1,6 @@
 # The four commands: make demo, make test, make check, make bench. Each sets up .venv when needed.
 #
-#   PYTHON=python3.12                     another Python (3.11 or newer)
+#   PYTHON=python3.15                     another Python than that of .python-version
 #   TORCH=cpu | default | torch==2.12.1   override the torch build that setup picks
 #   VENV_FLAGS=--system-site-packages     reuse this machine's Python packages, especially torch
 #   PYTEST_FLAGS="-k quorum -x"           passed to pytest
@@ -8,7 +8,7 @@
 #   SCRIPTS=~/clones                      where that suite finds the scripts that have no package
 #   UNTESTED=yes                          `make release` goes on although a suite hasn't passed
 
-PYTHON ?= python3
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 TORCH ?= auto
 VENV_FLAGS ?=
 PYTEST_FLAGS ?=
@@ -35,7 +35,7 @@ COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesi
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-integrations test-extended test-simulated test-power test-all test-engines test-gpu test-trainers check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-integrations test-extended test-simulated test-power test-all test-engines test-gpu test-trainers check audit upgrade format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -52,6 +52,7 @@ help:
 	@echo 'make test-gpu  try Atoll on the GPUs here, and print a report for an issue'
 	@echo 'make check     check format, lint, shell scripts, types and structure'
 	@echo 'make audit     look for known vulnerabilities in the dependencies; asks osv.dev'
+	@echo 'make upgrade   pin the newest versions of all packages but torch in constraints.txt'
 	@echo 'make format    fix format and lint'
 	@echo 'make docs      build the site into build/site'
 	@echo 'make bench     run the benchmarks, except those that take hours'
@@ -60,7 +61,7 @@ help:
 	@echo 'make setup     only set up .venv'
 	@echo 'make clean     remove caches and builds; make distclean: .venv too'
 
-$(STAMP): pyproject.toml constraints.txt scripts/setup_venv.py
+$(STAMP): .python-version pyproject.toml constraints.txt scripts/setup_venv.py
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
 		--venv-flags='$(VENV_FLAGS)' --extras '$(TOOLS)' --stamp $@
 	@$(if $(TOOLS),$(BIN)/python -c '$(COMPILE)')
@@ -179,6 +180,13 @@ audit: $(STAMP)
 		{ $(BIN)/python -m venv $(VENV)/audit && $(AUDIT)/pip install --quiet pip-audit; } >&2
 	@$(AUDIT)/pip-audit --vulnerability-service osv --requirement constraints.txt --no-deps --disable-pip \
 		--progress-spinner off
+
+upgrade: $(EXTRAS_STAMP)
+	grep '^#' constraints.txt > $(VENV)/upgraded.txt
+	grep '^torch==' constraints.txt | $(BIN)/uv --quiet pip compile pyproject.toml --all-extras \
+		--constraints - --no-header --no-annotate --output-file $(VENV)/all.txt --upgrade
+	grep -vE '^(nvidia-|cuda-|triton=)' $(VENV)/all.txt >> $(VENV)/upgraded.txt
+	mv $(VENV)/upgraded.txt constraints.txt
 
 format: $(STAMP)
 	$(BIN)/ruff check --fix .

@@ -1,6 +1,6 @@
 """Builds the packages for PyPI, and tries them with every Python on this machine.
 
-    python scripts/release.py [--pythons python3.11 python3.13] [--untested]
+    python scripts/release.py [--pythons python3.11 python3.15] [--untested]
 
 It refuses if `src/` has changed since one of the suites outside CI last passed (`suites.py`). It
 uploads nothing. If everything works, it prints the commands that do.
@@ -21,7 +21,7 @@ from suites import stale_suites
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
-PYTHONS = ("python3.11", "python3.12", "python3.13")
+PYTHONS = ("python3.15", "python3.14", "python3.13", "python3.12", "python3.11")
 FILES = (
     "common/observe/dashboard/dashboard.html",
     "demo/demo.toml",

@@ -10,6 +10,8 @@ It also chooses the build of torch, because these differ by gigabytes:
 * Without one, it takes a CPU build: from the current package index, or else from PyTorch's index.
   If neither has one, it takes pip's default, and says how large that is.
 
+constraints.txt is for the Python in .python-version. With another Python, pip chooses the versions.
+
 To choose yourself, use `TORCH=cpu`, `TORCH=default` or `TORCH=torch==2.12.1`. This script only uses
 the standard library, because it runs before anything is installed.
 """
@@ -35,6 +37,9 @@ ROOT = Path(__file__).resolve().parent.parent
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 OLDEST_PYTHON = (3, 11)
 OLDEST_TORCH = (2, 7)
+PINNED_TORCH_ENDS = (3, 15)
+"""The first Python for which the torch in constraints.txt has no build."""
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 PROBE_TIMEOUT_S = 5.0
 BUILD_TOOL = "setuptools>=77.0.3"
 
@@ -74,6 +79,7 @@ class Machine:
 
     installed: str
     pinned: str
+    """The version of torch to install; empty for the newest."""
     is_linux: bool
     has_accelerator: bool
     index_has_cpu_build: Callable[[], bool]
@@ -82,7 +88,7 @@ class Machine:
 
 def choose_torch(wanted: str, machine: Machine) -> TorchChoice:
     """Choose a build of torch."""
-    default = (f"torch=={machine.pinned}",)
+    default = (f"torch=={machine.pinned}" if machine.pinned else "torch",)
     if wanted not in ("auto", "cpu", "default"):
         return TorchChoice((wanted,), f"because of TORCH={wanted}")
     if wanted == "default":
@@ -96,8 +102,8 @@ def choose_torch(wanted: str, machine: Machine) -> TorchChoice:
         return TorchChoice(
             default, f"pip's default, which is a CPU build on this system, {default_size()}"
         )
-    cpu_build = f"torch=={machine.pinned}+cpu"
-    if machine.index_has_cpu_build():
+    cpu_build = f"torch=={machine.pinned}+cpu" if machine.pinned else "torch"
+    if machine.pinned and machine.index_has_cpu_build():
         return TorchChoice(
             (cpu_build,), "the CPU build from the current package index, about 0.2 GB"
         )
@@ -173,7 +179,7 @@ class Environment:
 
     def create(self) -> None:
         """Create the environment, unless there is one with the same Python and flags."""
-        wanted = f"{sys.version_info.major}.{sys.version_info.minor} {self.uses_site}"
+        wanted = f"{PYTHON} {self.uses_site}"
         existing = self.ask(
             "import pip, sys; from pathlib import Path\n"
             "settings = Path(sys.prefix, 'pyvenv.cfg').read_text().lower().replace(' ', '')\n"
@@ -187,7 +193,7 @@ class Environment:
         if subprocess.run(command, check=False).returncode != 0:
             raise SetupError(
                 "this Python can't make a virtual environment: install python3-venv (Debian, "
-                "Ubuntu), or use another Python, as in make PYTHON=python3.12"
+                "Ubuntu), or use another Python, as in make PYTHON=python3.14"
             )
         if self.uses_site and sys.prefix != sys.base_prefix:
             # Python only shares the packages of the base installation. If this script runs in an
@@ -237,7 +243,9 @@ def set_up(environment: Environment, wanted: str, extras: str, package: Path | N
     """Make the environment, install everything, and test it."""
     constraints = (ROOT / "constraints.txt").read_text(encoding="utf-8")
     environment.create()
-    pinned = pinned_version(constraints, "torch")
+    pinned = pinned_version(constraints, "torch") if sys.version_info < PINNED_TORCH_ENDS else ""
+    if (ROOT / ".python-version").read_text().split() != [PYTHON]:
+        constraints = ""
     machine = Machine(
         installed=environment.ask(_INSTALLED_TORCH),
         pinned=pinned,
@@ -298,7 +306,7 @@ def main() -> int:
     if sys.version_info < OLDEST_PYTHON:
         print(
             "setup: Atoll needs Python 3.11 or newer, this is "
-            f"{platform.python_version()}: make PYTHON=python3.12",
+            f"{platform.python_version()}: make PYTHON=python3.14",
             file=sys.stderr,
         )
         return 2

@@ -118,7 +118,8 @@ def goal_of(case: Case, seed: int) -> float:
 
 
 def together(case: Case, problem: Problem, method: str, seed: int) -> dict[str, float]:
-    task, options = problem.task(**case.changes), {"settings": case.settings} | METHODS[method]
+    task = problem.task(**case.changes)
+    options: dict[str, Any] = {"settings": case.settings} | METHODS[method]
     share = 0.0 if method == "usual eps" else fading_eps.GRADIENT_SHARE
     with patch.object(fading_eps, "GRADIENT_SHARE", share):
         run = atoll.simulate(task, case.sites(task), seed=seed, num_scores=1, **options)

@@ -254,7 +254,7 @@ def test_snippets_in_the_docs_run(
         monkeypatch.setattr(begin, "atexit", SimpleNamespace(register=at_end.callback))
         shutil.copy(folder.invite, "run.invite")
         monkeypatch.setenv("ATOLL_INVITE", "run.invite")  # as `atoll up` does
-        names = given() | {"make_batches": lambda: [(1, 2)]}
+        names: dict[str, Any] = given() | {"make_batches": lambda: [(1, 2)]}
         for block in (each for each in SNIPPETS if each.page == page):
             if "transformers" in block.text and find_spec("transformers") is None:
                 continue  # an extra

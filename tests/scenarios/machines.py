@@ -133,7 +133,7 @@ class Machines:
         """Type a command at the laptop."""
         print(f"$ atoll {words}")
         command = self._inside(self._laptop, sys.executable, "-m", "atoll", *shlex.split(words))
-        pipes = {
+        pipes: dict[str, Any] = {
             "stdin": subprocess.DEVNULL,
             "stdout": subprocess.PIPE,
             "stderr": subprocess.STDOUT,

@@ -71,6 +71,12 @@ def test_pips_default_is_the_last_resort_and_its_size_is_printed():
     assert "GB" in choice.reason
 
 
+def test_python_without_the_pinned_torch_gets_the_newest():
+    here = machine(pinned="", cpu_index_answers=lambda: True)
+    assert setup_venv.choose_torch("auto", here).pip_args[:2] == ("torch", "--index-url")
+    assert setup_venv.choose_torch("default", here).pip_args == ("torch",)
+
+
 def test_other_systems_use_pips_default():
     choice = setup_venv.choose_torch("auto", machine(is_linux=False))
     assert choice.pip_args == ("torch==2.13.0",)

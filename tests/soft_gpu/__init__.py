@@ -1,4 +1,4 @@
-"""A software GPU in the `cuda` slot of torch's CPU build.
+"""A software GPU in torch's `cuda` slot, for the CPU build and the CUDA build alike.
 
 torch, transformers, accelerate and DeepSpeed take their real CUDA paths on it, unedited. The CPU
 does the arithmetic, but the GPU is as strict as a real one:
@@ -37,8 +37,8 @@ LIBRARY, NUM_GPUS = "SOFT_GPU_LIBRARY", "SOFT_GPU_COUNT"
 
 def obstacle() -> str | None:
     """Why the software GPU can't be used on this machine, if so."""
-    if sys.platform != "linux" or not metadata.version("torch").endswith("+cpu"):
-        return "the software GPU needs torch's CPU build for Linux: make TORCH=cpu"
+    if sys.platform != "linux":
+        return "the software GPU needs Linux"
     return None if shutil.which("g++") else "the software GPU needs g++"
 
 

@@ -1,4 +1,4 @@
-// Puts the software GPU into the empty "cuda" slot of torch's CPU build. See __init__.py.
+// Puts the software GPU into torch's "cuda" slot, in place of what a CUDA build has there. See __init__.py.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <pthread.h>
@@ -8,9 +8,8 @@
 
 namespace at {
 
-// torch looks for a class of this name once, while it is imported.
-struct CUDAHooks final : CUDAHooksInterface {
-  CUDAHooks(CUDAHooksArgs) {}
+struct SoftHooks final : CUDAHooksInterface {
+  SoftHooks(CUDAHooksArgs) {}
   void init() const override {}
   bool isBuilt() const override { return true; }
   bool isAvailable() const override { return soft_gpu::num_gpus > 0; }
@@ -29,7 +28,8 @@ struct CUDAHooks final : CUDAHooksInterface {
     return detail::getDefaultCPUGenerator();
   }
 };
-REGISTER_CUDA_HOOKS(CUDAHooks)
+// torch looks for this name once, while it is imported.
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, SoftHooks)
 
 }  // namespace at
 
@@ -54,25 +54,27 @@ bool reads_no_values(const c10::FunctionSchema& schema) {
 void register_kernels() {
   torch::Library& aten = new_library("aten");
   torch::Library& collectives = new_library("c10d");
-  aten.impl("empty.memory_format", empty);
-  aten.impl("empty_strided", empty_strided);
-  aten.impl("resize_", resize);
-  aten.impl("copy_", copy);
-  aten.impl("record_stream", boxed<do_nothing>());
   new_library("_").fallback(boxed<run_on_host_views>());
   // torch would prefer its generic kernels to that fallback, and some of those call each other.
   c10::Dispatcher& dispatcher = c10::Dispatcher::singleton();
   for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
     optional<OperatorHandle> op = dispatcher.findSchema(name);
-    if (!op || !op->hasKernelForDispatchKey(DispatchKey::CPU)) continue;
+    if (!op) continue;
+    bool has_cpu_kernel = op->hasKernelForDispatchKey(DispatchKey::CPU);
+    if (!has_cpu_kernel && !op->hasKernelForDispatchKey(DispatchKey::CUDA)) continue;
     std::string overload = c10::toString(name);
     if (name.name.starts_with("c10d::")) {
       collectives.impl(overload.c_str(), boxed<run_on_host_views>());
-    } else if (name.name.starts_with("aten::") && !op->hasKernelForDispatchKey(DispatchKey::CUDA)) {
-      bool is_plain = reads_no_values(op->schema());
+    } else if (name.name.starts_with("aten::")) {
+      bool is_plain = !has_cpu_kernel || reads_no_values(op->schema());
       aten.impl(overload.c_str(), is_plain ? boxed<run_unchanged>() : boxed<run_on_host_views>());
     }
   }
+  aten.impl("empty.memory_format", empty);
+  aten.impl("empty_strided", empty_strided);
+  aten.impl("resize_", resize);
+  aten.impl("copy_", copy);
+  aten.impl("record_stream", boxed<do_nothing>());
 }
 
 void after_fork_in_child() {

@@ -101,7 +101,7 @@ def test_threads_do_not_change_bits(large: FragmentLayout, one_thread_after: Non
 def radial(vectors: list[Tensor], shares: list[float]) -> Tensor:
     """The paper's formula: the mean of the lengths, in the mean of the directions."""
     pairs = [(share, each.double()) for share, each in zip(shares, vectors, strict=True)]
-    direction = sum(share * each / each.norm() for share, each in pairs)
+    direction = torch.stack([share * each / each.norm() for share, each in pairs]).sum(0)
     return sum(share * each.norm() for share, each in pairs) * direction / direction.norm()
 
 

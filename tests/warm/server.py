@@ -11,10 +11,12 @@ run then.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import fcntl
 import gc
 import importlib
 import io
+import linecache
 import marshal
 import os
 import pkgutil
@@ -34,8 +36,10 @@ from typing import Any, NoReturn
 
 LEFT_OUT = ("transformers", "lightning", "jax", "on_ray", "fused_loops", "__main__")
 """Modules of Atoll that are left out."""
+LIVE_AS_LONG_AS_PYTEST = ("multiprocessing.forkserver", "multiprocessing.resource_tracker")
 LAST_EXITS_S = 3.0
 HIGH_NUMBER = 500
+SYS_PIDFD_OPEN = 434
 
 
 def import_all(names: list[str]) -> None:
@@ -69,7 +73,7 @@ def serve(listener: socket.socket) -> None:
                 with suppress(OSError, EOFError):  # it was killed meanwhile
                     pid, words = fork_for(client)
                     forks[pid] = client, words
-                    events.register(os.pidfd_open(pid), selectors.EVENT_READ, pid)
+                    events.register(pidfd_open(pid), selectors.EVENT_READ, pid)
                     client.send(b"%d" % pid)
             else:
                 events.unregister(key.fd)
@@ -78,9 +82,15 @@ def serve(listener: socket.socket) -> None:
                 with forks.pop(key.data)[0] as client, suppress(OSError):
                     client.send(b"%d" % code)
     for pid, (_, words) in forks.items():
-        print(*words)
+        if not any(helper in word for helper in LIVE_AS_LONG_AS_PYTEST for word in words):
+            print(*words)
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
+
+
+def pidfd_open(pid: int) -> int:
+    """Like `os.pidfd_open`, which conda's Python lacks."""
+    return ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)
 
 
 def await_killed(forks: dict[int, tuple[socket.socket, list[str]]]) -> None:
@@ -160,7 +170,10 @@ def run(request: dict[str, Any]) -> int:
                 sys.modules.pop(what, None)
             runpy._run_module_as_main(what)
         elif option == "-c":
-            exec(compile(what, "<string>", "exec"), vars(main))
+            code = compile(what, "<string>", "exec")
+            if sys.version_info >= (3, 13):  # its tracebacks show the source of -c
+                linecache._register_code(code, what, "<string>")
+            exec(code, vars(main))
         else:
             main.__file__ = str(Path(what).absolute())
             exec(compile(Path(what).read_bytes(), main.__file__, "exec"), vars(main))

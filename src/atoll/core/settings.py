@@ -271,7 +271,7 @@ def _check_protocol(settings: ProtocolSettings) -> None:
         raise SettingsError(
             f"guest_share = {settings.guest_share!r} must be at least 0 and less than 1"
         )
-    if settings.on_quorum_loss not in ("wait", "degrade"):
+    if str(settings.on_quorum_loss) not in ("wait", "degrade"):
         text = f"on_quorum_loss = {settings.on_quorum_loss!r} isn't valid"
         raise SettingsError(f"{text}: choose one of 'wait', 'degrade'")
 

@@ -128,9 +128,9 @@ def _packed_codes(codec: Codec, codes: Tensor) -> Tensor:
     if codec == "int8":
         return codes
     bits = BITS[codec]
-    packed: Tensor
-    packed, *others = (codes.view(torch.uint8) & (2**bits - 1)).chunk(8 // bits, dim=1)
-    for place, part in enumerate(others, 1):
+    parts = (codes.view(torch.uint8) & (2**bits - 1)).chunk(8 // bits, dim=1)
+    packed: Tensor = parts[0]
+    for place, part in enumerate(parts[1:], 1):
         packed = packed | (part << (place * bits))
     return packed
 

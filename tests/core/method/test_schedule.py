@@ -14,7 +14,8 @@ from atoll.core.settings import ProtocolSettings
 
 
 def schedule(*names: str, **settings: Any) -> tuple[Schedule, ProtocolSettings]:
-    s = ProtocolSettings(**({"M": 8, "P": 4, "H": 8} | settings))
+    settings = {"M": 8, "P": 4, "H": 8} | settings
+    s = ProtocolSettings(**settings)
     made = Schedule.of(s)
     for name in names:
         made.add(name, 0, s)

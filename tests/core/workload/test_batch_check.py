@@ -25,7 +25,8 @@ def report(run: Run, name: str, checksum: str = "", sample: int = 0, **more: Any
     said = LearnerReport(
         name, member.process, "l", next(NUMBERS), member.incarnation, received=received
     )
-    run.tell(replace(said, **{"step": 1, "tokens": 8} | more))
+    more = {"step": 1, "tokens": 8} | more
+    run.tell(replace(said, **more))
 
 
 def joined(names: str, job: Job = REEFS, M: int = 2, **settings: Any) -> Run:

@@ -24,7 +24,8 @@ from pair import sail
 
 def epochs_of(digest: str, num_rows: int, epochs: float = 3, **facts: Any) -> Job:
     """Batches of 8."""
-    data = Data(8, -(-num_rows // 8), num_rows, "indexed", digest, **{"source": "x"} | facts)
+    facts = {"source": "x"} | facts
+    data = Data(8, -(-num_rows // 8), num_rows, "indexed", digest, **facts)
     return Job(data, epochs=epochs, learning_rate=1e-4, clipping=1.0)
 
 

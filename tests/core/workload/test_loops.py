@@ -30,7 +30,8 @@ NUM_STEPS = 100
 
 def loop(rows: int = 32, digest: str = "same", **facts: Any) -> Plan:
     data = Data(rows, order="indexed", digest=digest)
-    return Plan.of(Job(data, **{"steps": NUM_STEPS, "ends_itself": True} | facts))
+    facts = {"steps": NUM_STEPS, "ends_itself": True} | facts
+    return Plan.of(Job(data, **facts))
 
 
 PLAN = loop()

@@ -105,7 +105,7 @@ def test_killed_learner_is_back_when_its_new_work_is_merged(
     kill = InjectedFault(Fault("site-0", "kill", 1.0, 1.0), for_s=0.0, incarnation=3)
     syncer = InjectedFault(Fault("syncer", "kill_syncer", 1.0, 1.0), for_s=0.0)
     injector.injected += [kill, syncer]
-    looks = [
+    looks: list[Any] = [
         {},
         status(8, 3, 50, "site-0"),
         status(12, 4, 0, "site-0"),

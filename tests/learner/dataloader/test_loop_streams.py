@@ -6,7 +6,8 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import count, islice
+from functools import partial
+from itertools import count, islice, repeat
 from typing import Any
 
 import pytest
@@ -263,7 +264,7 @@ class Finished(IterableDataset[list[int]]):
     [
         (lambda: atoll.share(Finished()), RunRules(2)),
         (lambda: atoll.share(DataLoader(Finished(), None, num_workers=1)), RunRules(2)),
-        (lambda loader=DataLoader(Finished(), None): loader, SHORTENED),  # noqa: B008
+        (partial(next, repeat(DataLoader(Finished(), None))), SHORTENED),
     ],
     ids=["a generator", "around a loader", "with a placeholder"],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 from contextlib import suppress
 
 
@@ -13,11 +14,15 @@ def break_off(sock: socket.socket) -> None:
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
+_UNNAMED_OPTIONS = {"TCP_NOTSENT_LOWAT": 25} if sys.platform == "linux" else {}
+"""What the kernel has, but conda's Python has no constant for."""
+
+
 def set_tcp_option(sock: socket.socket, name: str, value: int | bytes) -> None:
     """Set a TCP option by name. Does nothing if the system doesn't have it, or doesn't allow it."""
-    if hasattr(socket, name):
+    if number := getattr(socket, name, _UNNAMED_OPTIONS.get(name)):
         with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            sock.setsockopt(socket.IPPROTO_TCP, number, value)
 
 
 def ask_for_bbr(sock: socket.socket) -> None:

@@ -52,7 +52,7 @@ COUNTS_SAMPLES = (
     "then write its length as {length:N}"
 )
 WHOLE_STREAM = "Every site still reads and decodes the whole stream"
-TO_START = 'repeat your `atoll up` with --new --start {0} (by hand: [run] start = "{0}")'
+TO_START = 'repeat your `atoll up` with --new --start {0} (in a run file: [run] start = "{0}")'
 TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
 PLACEHOLDER_STEPS: Mapping[BatchRule, str] = {
     # `{batch:N}` has divided the batch:

@@ -51,8 +51,8 @@ FRAMEWORKS = ("torch", "jax")
 PIP_OPTIONS = ("--no-cache-dir", "--only-binary=:all:", "--no-user", "--no-input", "--retries=1")
 HOW_TO_ACTIVATE = "let --setup install your trainer, or activate its environment"
 NEWER_PYTHON = (
-    "create an environment there with a newer Python, as with `uv venv --python 3.12 ~/py312`, "
-    "install your trainer in it, and add --setup 'source ~/py312/bin/activate'"
+    "create an environment there with a newer Python, as with `uv venv --python 3.14 ~/py314`, "
+    "install your trainer in it, and add --setup 'source ~/py314/bin/activate'"
 )
 
 

@@ -19,15 +19,20 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from torch.utils.data import get_worker_info
+from torch.utils.data._utils import fetch as torch_fetch
 
 from atoll.core.batch_slices import WHOLE, BatchSlice
 from atoll.learner.dataloader.epochs import reseed
 from atoll.learner.dataloader.sketching import Table, table_of_batch, table_of_samples
 from atoll.learner.observing import Observing
+from atoll.learner.patching import wrap
+
+FETCHER = "_IterableDatasetFetcher"
+"""The name of torch's class that reads a stream's samples and collates them."""
 
 
 class BatchRequest(NamedTuple):
@@ -41,6 +46,17 @@ class BatchRequest(NamedTuple):
     """Whether to describe the batch, so that the sites' orders can be compared."""
     own_seed: str = ""
     """If set, the sites don't share this stream, and a worker has to go on with this seed."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _request_in_worker, tuple(self)
+
+
+def _request_in_worker(*fields: Any) -> BatchRequest:
+    """Unpickle a request. A worker that wasn't forked, as is the default since Python 3.14, doesn't
+    have its parent's patches yet.
+    """
+    patch_fetcher()
+    return BatchRequest(*fields)
 
 
 class FetchedBatch(NamedTuple):
@@ -101,8 +117,13 @@ def unwatched() -> AbstractContextManager[None]:
     return answering(BatchFetch(BatchRequest()))
 
 
-def fetch_slice(original: Callable[[Any, Any], Any], fetcher: Any, request: Any) -> Any:
-    """Wraps `fetch` of torch's `_IterableDatasetFetcher`."""
+@cache
+def patch_fetcher() -> None:
+    """Make torch's fetcher answer a `BatchRequest`."""
+    wrap(getattr(torch_fetch, FETCHER), "fetch", _fetch_slice)
+
+
+def _fetch_slice(original: Callable[[Any, Any], Any], fetcher: Any, request: Any) -> Any:
     if not isinstance(request, BatchRequest):
         return original(fetcher, request)
     worker = get_worker_info()

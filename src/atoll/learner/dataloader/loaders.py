@@ -14,8 +14,9 @@ from torch.utils.data import DataLoader, dataloader
 from torch.utils.data._utils import fetch
 
 from atoll.core.job import Data
+from atoll.learner.dataloader.fetching import FETCHER
 from atoll.learner.dataloader.fingerprint import fingerprint_of
-from atoll.learner.dataloader.sampler_hook import FETCHER, INDEX_SAMPLER, ITERATOR
+from atoll.learner.dataloader.sampler_hook import INDEX_SAMPLER, ITERATOR
 from atoll.learner.dataloader.sources import is_stream
 from atoll.learner.library import Library
 

@@ -30,15 +30,15 @@ from torch.utils.data import DataLoader, dataloader
 from torch.utils.data._utils import fetch
 
 from atoll.learner.dataloader import sources
-from atoll.learner.dataloader.fetching import current_fetch, fetch_slice, unwatched
+from atoll.learner.dataloader.fetching import FETCHER, current_fetch, patch_fetcher, unwatched
 from atoll.learner.dataloader.sources import DealerProtocol, Source
 from atoll.learner.patching import wrap
 from atoll.learner.seeding import forget_common_seed
 
 INDEX_SAMPLER = "_index_sampler"
 """The name of the `DataLoader` property that is patched."""
-ITERATOR, FETCHER = "_BaseDataLoaderIter", "_IterableDatasetFetcher"
-"""The names of torch's classes that are patched."""
+ITERATOR = "_BaseDataLoaderIter"
+"""The name of the class of a loader's iterators."""
 _END = object()
 """What `next` returns when a sampler has no more batches."""
 _local = threading.local()
@@ -123,7 +123,7 @@ def install() -> None:
     wrap(iterator, "__init__", _create_iterator)
     wrap(iterator, "__next__", _next_batch)
     wrap(fetcher, "__init__", _create_fetcher)
-    wrap(fetcher, "fetch", fetch_slice)
+    patch_fetcher()
 
 
 def _create_iterator(original: Callable[..., None], iterator: Any, loader: Any) -> None:
