@@ -71,6 +71,7 @@ nav:
       - What Atoll changes: docs/changes.md
       - Your trainer: docs/trainers.md
       - Your loop: docs/your-loop.md
+      - Split a model: docs/split-models.md
       - An adapter: docs/adapters.md
       - Start a run by hand: docs/by-hand.md
       - Plan and operate a run: docs/running.md

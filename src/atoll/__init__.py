@@ -27,6 +27,8 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.learner.data import DataStream as DataStream
     from atoll.learner.dataloader.loaders import data_of as data_of
     from atoll.learner.dataloader.sources import share as share
+    from atoll.learner.distributed.split_model import Piece as Piece
+    from atoll.learner.distributed.split_model import SplitModel as SplitModel
     from atoll.learner.errors import DataError as DataError
     from atoll.learner.errors import DriverDiedError as DriverDiedError
     from atoll.learner.errors import JoinError as JoinError
@@ -68,11 +70,13 @@ _PUBLIC: Final[dict[str, str]] = {
     "Library": "atoll.learner.library",
     "LinkError": "atoll.common.links",
     "OptimizerError": "atoll.learner.errors",
+    "Piece": "atoll.learner.distributed.split_model",
     "RunRules": "atoll.core.job",
     "SimulatedSite": "atoll.simulator.training.site",
     "Simulation": "atoll.simulator.training.run",
     "Site": "atoll.learner.adapter.site",
     "SiteOptions": "atoll.learner.site_options",
+    "SplitModel": "atoll.learner.distributed.split_model",
     "Task": "atoll.simulator.training.task",
     "TrainingOver": "atoll.learner.errors",
     "Upload": "atoll.simulator.training.site",

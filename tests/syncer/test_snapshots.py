@@ -272,8 +272,6 @@ def test_full_copy_is_written_once_it_pays_and_sooner_on_a_crowded_disk(
     with site.served():
         site.until_folded()
         assert site.chains()[0].full.version == num_rounds
-        warnings = site.merger.client.http.status()["warnings"]
-        assert ("a long run needs at least" in "".join(warnings)) == (num_rounds == 2)
 
 
 def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from atoll.tensors import FragmentLayout, Kind, Piece
+from atoll.tensors import FragmentLayout, FragmentPiece, Kind
 
 MakeFragment = Callable[..., FragmentLayout]
 
@@ -16,10 +16,10 @@ def fragment_of() -> MakeFragment:
     """Make a fragment of pieces with one row, given as (kind, number of values)."""
 
     def make(*pieces: tuple[Kind, int], buffers: tuple[int, ...] = ()) -> FragmentLayout:
-        made: list[Piece] = []
+        made: list[FragmentPiece] = []
         for index, (kind, numel) in enumerate(pieces):
             offset = made[-1].stop if made else 0
-            made.append(Piece(f"t{index}", kind, index in buffers, 0, 1, offset, numel))
+            made.append(FragmentPiece(f"t{index}", kind, index in buffers, 0, 1, offset, numel))
         return FragmentLayout(tuple(made))
 
     return make

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from atoll.tensors import FragmentLayout, Layout, Piece, TensorSpec
+from atoll.tensors import FragmentLayout, FragmentPiece, Layout, TensorSpec
 from atoll.tensors.lifting import lifted
 from atoll.tensors.merge import MergeError
 from averaged import averaged
@@ -129,7 +129,7 @@ def test_lifted_changes_each_piece_of_a_matrix_separately(tile_numel: int) -> No
     matrix = displacement(48, 33).float()
     kinds = ("matrix", "vector", "matrix", "vector")
     pieces = [
-        Piece(f"t{number}", kind, False, 10, 58, number * 1584, 1584)  # type: ignore[arg-type]
+        FragmentPiece(f"t{number}", kind, False, 10, 58, number * 1584, 1584)  # type: ignore[arg-type]
         for number, kind in enumerate(kinds)
     ]
     values = matrix.reshape(-1).repeat(4)

@@ -81,7 +81,8 @@ class Player:
         self._prepare(folder)
         if is_advised and row.advice and row.advice.edit:
             self._run_or_raise(folder, "edit", ["sh", "-ec", row.advice.edit])
-        up = ["atoll", "up", "--name", "run", *["--site", "here"] * num_sites, "--"]
+        places = [f"here {row.first_site}".strip(), *["here"] * (num_sites - 1)]
+        up = ["atoll", "up", "--name", "run", *(f"--site={place}" for place in places), "--"]
         command = shlex.split(self._command(row.rate, is_advised))
         variables = self._probing(folder, num_sites) | {"PROBE_STEP_S": str(STEP_S)}
         if late_site is not None:
@@ -110,6 +111,8 @@ class Player:
             return Together(num_sites, received, f"{len(saved)} sites have saved their model")
         if self._run(folder, "score", self._scoring(["run-model", *saved])) != 0:
             return Together(num_sites, received, _last_line(folder / "score.log"))
+        if row.first_site and len({*(folder / "work/weights.txt").read_text().split()}) > 1:
+            return Together(num_sites, received, "the sites' weights differ from the export's")
         exported, *own = map(fmean, json.loads((folder / "losses.json").read_text()).values())
         versions = json.loads((folder / "work/run-model/atoll.json").read_text())["versions"]
         return Together(

@@ -64,8 +64,9 @@ def read_probe(folder: Path, decode: Callable[[list[int]], str]) -> Received:
         # A library may also call its model on made-up pictures, to find out its shapes.
         pictures = [loaded[line[1]] for line in own if line[0] == "picture" and line[1] in loaded]
         rows = pictures if loaded else _texts_in(own, decode)
-        if rows:
-            processes.append(Process(name.rpartition(".")[0], rows, rates))
+        process = Process(name.rpartition(".")[0], rows, rates)
+        if rows and process not in processes:  # tensor-parallel peers train on the same rows
+            processes.append(process)
     return Received(processes)
 
 

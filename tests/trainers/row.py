@@ -51,6 +51,9 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     command: str
     """With `{rate}`, `{script}`, `{seed}`, and `{site}` and placeholders as in `atoll up`. Without
     its placeholders, the command has to stop with advice."""
+    first_site: str = ""
+    """More arguments for the first site's command, with which it splits the model in another way.
+    All sites then have to end with the export's fp32 weights, bit for bit."""
     advice: Advice | None = None
     """What else Atoll has to advise, before the row works."""
     rate: float

@@ -88,6 +88,13 @@ def up(
             help="Continue even if no time is saved, or if two sites train on the same batches.",
         ),
     ] = False,
+    skip_resource_check: Annotated[
+        bool,
+        typer.Option(
+            "--skip-resource-check",
+            help="Train even if the run seems not to fit into memory or onto the disk.",
+        ),
+    ] = False,
     corrections: Annotated[
         list[str] | None,
         typer.Option(
@@ -174,7 +181,12 @@ def up(
     """
     stated_choice = choice_in_options(continues=continues, is_new=is_new)
     # These two become keys of the run file's [run] and [launch] tables.
-    run_options = {"data": data, "start": start, "allow_duplicate_work": allow_duplicate_work}
+    run_options = {
+        "data": data,
+        "start": start,
+        "allow_duplicate_work": allow_duplicate_work,
+        "skip_resource_check": skip_resource_check,
+    }
     launch_options: dict[str, Any] = {
         "setup": setup,
         "secrets": secrets,

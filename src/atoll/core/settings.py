@@ -327,6 +327,8 @@ class RunSettings:
     whole batch: trainers then divide the steps, and other loops save no time."""
     allow_duplicate_work: bool = False
     """Go on even if each site would do all of the work, or if two train on the same batches."""
+    skip_resource_check: bool = False
+    """Let sites train even if Atoll expects the run not to fit into memory or onto the disk."""
     done_before: float = 0.0
     """If this run continues an earlier run's model: how far that run had come, from 0 to 1. `atoll
     up` sets it. With 1, the earlier run was complete, and this run has its whole length."""

@@ -17,11 +17,15 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 from atoll.learner.channel import Channel
+from atoll.learner.distributed.division import Division
+from atoll.learner.distributed.model_access import ModelAccess
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.setup import operations_for
+from atoll.learner.distributed.storage import Storage
 from atoll.learner.distributed.tasks import CutOperation, InstallOperation, Operation
-from atoll.learner.distributed.weights import Weights
+from atoll.learner.local_model import LocalModel
+from atoll.learner.site_model import site_model
 from atoll.tensors import Layout
 from atoll.tensors.fastest import FASTEST
 from atoll.tensors.published import TileUpdate, Update
@@ -62,7 +66,10 @@ def time_stages(device: torch.device, params: int) -> Timed:
     layout = Layout.from_tensors({"weight": tensor}, num_fragments=1)
     channel = Channel()  # carries wake-ups and errors from the background threads
     # `operations` executes cuts and installs, as it would between a learner's training steps.
-    operations = operations_for(ranks, layout, Weights({"weight": tensor}), channel)
+    listing = LocalModel(None, (), {"weight": tensor}).list_pieces(ranks)
+    division = Division(layout, site_model(ranks, listing, is_split=False).boxes_by_rank)
+    access = ModelAccess(division, listing.weights, ranks)
+    operations = operations_for(ranks, access, channel, Storage())
     # `FASTEST` compiles fused kernels if the model is large enough. Wait for that before timing.
     FASTEST.expect(num_parameters=params)
     FASTEST.settle()

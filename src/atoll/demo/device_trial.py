@@ -31,7 +31,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.learner.distributed.devices import has_streams
-from atoll.learner.distributed.weights import reshard
+from atoll.learner.distributed.module_pieces import fsdp2_modules
 from atoll.learner.join import join
 from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions
@@ -169,7 +169,8 @@ class _TrialTrainer:
     @torch.no_grad()
     def evaluate(self) -> float:
         loss = float(self.loss())
-        reshard(self.model)  # FSDP2 stays gathered after a forward pass without a backward pass
+        for module in fsdp2_modules(self.model):
+            module.reshard()  # it stays gathered after a forward pass without a backward pass
         return loss
 
     def digest(self) -> str:

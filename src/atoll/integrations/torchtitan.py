@@ -41,7 +41,8 @@ REQUIRED_ATTRIBUTES = (
     "engine.model_parts",
     "engine.optim.optimizers",
     "engine.optim.lr_schedulers",
-    "engine.parallelism_context.pp_enabled",
+    "engine.pp_has_last_stage",
+    "num_pp_microbatches",
     "engine.parallelism_context.dp_enabled",
     "config.training.steps",
     "config.training.num_tokens_per_microbatch_per_dp_rank",
@@ -84,7 +85,10 @@ class TitanLearner:
         self._engine = trainer.engine
         """Has the model, the optimizers and the checkpoints."""
         self._config = trainer.config
-        self._site = atoll.Site(library=LIBRARY)
+        options = atoll.SiteOptions(
+            same_data=_ranks_with_same_data(self._engine.parallelism_context)
+        )
+        self._site = atoll.Site(options=options, library=LIBRARY)
         """The connection to the run. `atoll run` provides the invite and the site's name."""
         self._is_running = True
         """False once a step has found that the run is over."""
@@ -127,25 +131,21 @@ class TitanLearner:
         """
         is_loaded = load()
         engine, config = self._engine, self._config
-        if engine.parallelism_context.pp_enabled:
-            raise atoll.JoinError(
-                "pipeline parallelism isn't supported: use data or tensor parallelism"
-            )
-        context = engine.parallelism_context
-        # torchtitan measures its batches in tokens, so each token counts as one sample.
-        batch_size = config.training.num_tokens_per_microbatch_per_dp_rank
+        # torchtitan measures its batches in tokens, so each token counts as one sample. A
+        # pipeline has a fixed number of micro-batches, so together they count as one batch.
+        micro_batch_size = config.training.num_tokens_per_microbatch_per_dp_rank
+        batch_size = micro_batch_size * self._trainer.num_pp_microbatches
         accumulation = self._trainer.gradient_accumulation_steps
         job = atoll.Job(
             atoll.Data(batch_size, order="stream"),
             accumulation,
             config.training.steps,
-            replicas=context.get_mesh("dp").size() if context.dp_enabled else 1,
             is_offloaded=_is_offloaded(config),
             clipping=config.optim.max_norm or 0.0,
         )
         self._trainer.gradient_accumulation_steps = self._site.assign(job).accumulation
         optimizers = list(engine.optim.optimizers)
-        model = engine.model_parts[0]  # without pipeline parallelism, there is only one
+        model = atoll.SplitModel(engine.model_parts)  # the whole model, or this process's stages
         self._site.join(model, optimizers, steps_done=engine.num_completed_steps)
         for scheduler in engine.optim.lr_schedulers:
             atoll.lr_by_progress(scheduler, config.training.steps)
@@ -156,19 +156,21 @@ class TitanLearner:
         """Give the trainer this site's micro-batches, out of a stream that all sites read alike."""
 
         def announce_each(batches: Iterator[Any]) -> Iterator[Any]:
-            for batch in batches:
+            for number, batch in enumerate(batches):
                 self._expected_calls.discard("microbatch_generator")
-                self._site.begin_batch(batch)
+                if number % num_micro_batches == 0:
+                    self._site.begin_batch(batch)
                 yield batch
 
-        return original(announce_each(self._site.share_batches(loader)))
+        num_micro_batches = self._trainer.num_pp_microbatches
+        return original(announce_each(self._site.share_batches(loader, num_micro_batches)))
 
     def _step(self, step: Callable[[], Any]) -> Any:
         """Take the optimizer step, and report it to the run, which may update the weights."""
         grad_norm = step()
         self._expected_calls.discard("optim_step")
-        # `step_size` counts the tokens of all the site's processes, and each reports its share.
-        tokens = self._site.assignment.step_size // dist.get_world_size()
+        # `step_size` counts the tokens of all data-parallel replicas, and each reports its share.
+        tokens = self._site.assignment.step_size // self._site.job.replicas
         self._is_running = self._site.step(tokens=tokens)
         return grad_norm
 
@@ -215,20 +217,30 @@ class TitanLearner:
         **more: Any,
     ) -> None:
         """Also send the training loss to Atoll's dashboard."""
-        self._site.learner.show(loss=loss)
+        if self._engine.pp_has_last_stage:  # the other stages log -1
+            self._site.learner.show(loss=loss)
         original(step, loss, *args, **more)
 
     def _show_eval_loss(
         self, original: Callable[..., None], loss: float, *args: Any, **more: Any
     ) -> None:
         """Also send the validation loss to Atoll's dashboard."""
-        self._site.learner.show(eval_loss=loss)
+        if self._engine.pp_has_last_stage:
+            self._site.learner.show(eval_loss=loss)
         original(loss, *args, **more)
 
     def _log(self, original: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
         """Add Atoll's metrics to the trainer's, and log them at the step of the whole run."""
         run_step, _ = self._site.run_step
         original(metrics | self._site.figures, run_step)
+
+
+def _ranks_with_same_data(context: Any) -> list[int]:
+    """The processes with this process's data-parallel rank. All processes call this together."""
+    own = context.get_mesh("dp").get_local_rank() if context.dp_enabled else 0
+    dp_ranks = [own] * dist.get_world_size()
+    dist.all_gather_object(dp_ranks, own)
+    return [rank for rank, dp_rank in enumerate(dp_ranks) if dp_rank == own]
 
 
 def _is_offloaded(config: Any) -> bool:

@@ -55,6 +55,7 @@ LIBRARY = atoll.Library("transformers", last_tried="5.27.1")
 """Makes the errors that tell the user when the installed library doesn't fit this adapter."""
 ACCELERATE = atoll.Library("accelerate", last_tried="1.16.0")
 REQUIRED_ATTRIBUTES = (
+    "accelerator",
     "create_scheduler",
     "lr_scheduler",
     "training_step",
@@ -343,7 +344,7 @@ def check_names(trainer: Trainer) -> None:
     )
     if LIBRARY.is_at_least(5):
         sizes = (f"parallelism_config.{name}" for name in PARALLEL_SIZES)
-        LIBRARY.require(trainer.args, "parallelism_config", *sizes)
+        LIBRARY.require(trainer.accelerator, "parallelism_config", *sizes)
     ACCELERATE.require(AcceleratedOptimizer, "step_was_skipped")
 
 
@@ -410,7 +411,7 @@ def _job_of(
         steps=max(0, int(args.max_steps)),
         epochs=0 if args.max_steps > 0 else args.num_train_epochs,
         training=atoll.guess_training(trainer),
-        replicas=_replicas(args),
+        replicas=_replicas(trainer, args),
         is_offloaded=_is_offloaded(args),
         has_fixed_accumulation=loads_whole_steps,
         learning_rate=float(args.learning_rate),
@@ -429,9 +430,10 @@ def _is_offloaded(args: TrainingArguments) -> bool:
     return device in ("cpu", "nvme") or bool(is_fsdp_offloaded)
 
 
-def _replicas(args: TrainingArguments) -> int:
+def _replicas(trainer: Trainer, args: TrainingArguments) -> int:
     """How many processes read their own batches. Processes that share a batch count as one."""
-    config = getattr(args, "parallelism_config", None)
+    # A model that was sharded by `from_pretrained` only shows in the accelerator's config.
+    config = getattr(trainer.accelerator, "parallelism_config", None)
     sharing = [getattr(config, name, 1) or 1 for name in (*PARALLEL_SIZES, "sp_size")]
     return max(1, int(args.world_size) // math.prod(sharing))
 

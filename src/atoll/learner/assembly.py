@@ -6,6 +6,7 @@ They share these arguments:
     ranks    the communication between the site's processes. `ranks.agreed(f)` runs `f` in every
              process, and raises JoinError in all if it fails in any
     local    the script's model and optimizers
+    model    the site's model, as the union of its processes' pieces
     run      what the syncer has said: the run's name, its settings (`terms`) and the model's layout
     name     the site's name
     plan     the script's job (data, batch, length) and this site's part in it; None if not stated
@@ -27,7 +28,6 @@ from contextlib import suppress
 from math import inf
 
 import torch
-import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 
 from atoll.common.protocol import site
@@ -36,51 +36,65 @@ from atoll.core.plans import Plan
 from atoll.learner.agreement import AgreedRun
 from atoll.learner.channel import Channel
 from atoll.learner.data import DataGroup
+from atoll.learner.distributed.boxes import as_saved
+from atoll.learner.distributed.division import Division
+from atoll.learner.distributed.model_access import ModelAccess
+from atoll.learner.distributed.module_pieces import meshes_of
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import ShardDescription
 from atoll.learner.distributed.setup import operations_for, saved_versions
+from atoll.learner.distributed.storage import Storage
 from atoll.learner.distributed.together import Together
 from atoll.learner.driver import LearnerDriver
 from atoll.learner.local_model import LocalModel
 from atoll.learner.membership import Membership
-from atoll.learner.optimizer_facts import kind_of_training
-from atoll.learner.pretrained import kind_of_start
 from atoll.learner.scaled_steps import ScaledSteps
-from atoll.learner.site_options import SiteOptions
+from atoll.learner.site_model import SiteModel
+from atoll.learner.site_options import SiteOptions, same_data_ranks
 from atoll.learner.spot_checks import SpotChecks
 
 MAX_PROCESS_NAME_LENGTH = 200
 """The protocol's limit on the length of a process name, in characters."""
 
 
+def make_model_access(
+    ranks: Ranks | Alone, local: LocalModel, model: SiteModel, run: AgreedRun
+) -> ModelAccess:
+    """Decide which process owns which values, and create the object that reads and writes them."""
+    division = Division(run.layout, model.boxes_by_rank)
+    if isinstance(ranks, Ranks):
+        # Processes with copies of the same values, as under DDP, need a group to broadcast in.
+        ranks.form_teams(division.teams, meshes_of(local.modules))
+    return ModelAccess(division, model.own.weights, ranks)
+
+
 def coordinate_processes(
     ranks: Ranks | Alone,
-    local: LocalModel,
+    access: ModelAccess,
+    storage: Storage,
     run: AgreedRun,
-    name: str,
     options: SiteOptions,
     plan: Plan | None,
+    training: str,
 ) -> OneProcess | Together:
     """Create the object through which the training thread exchanges the model's fragments with the
     syncer. On rank 0, this includes the *driver*, the thread that talks to the syncer. No thread is
-    started yet.
+    started yet. `training` is the result of `kind_of_training`.
     """
     channel = Channel()  # how the background threads reach the training thread
-    operations = _make_operations(ranks, local, run, name, options, channel)
+    operations = _make_operations(ranks, access, storage, run, channel)
     on_disk = saved_versions(ranks, operations)  # by fragment; empty unless the site has restarted
-    start = kind_of_start(ranks, local, run, operations.model.tensors)  # new or pretrained weights
 
     driver = None
     if run.endpoint is not None:  # only rank 0 has the syncer's address
         process = _process_name(operations.model.device, ranks.size)
-        is_reinforcement = run.terms.job.training == "reinforcement"
         request = JoinAsked(
             process,
             plan,
             may_use_own=not on_disk,  # whether the script's weights may stand in for a download
-            training=kind_of_training(start, local.optimizers, plan, is_reinforcement),
+            training=training,
             # Starting a site by hand resumes a suspended run. Under `atoll up` it doesn't, because
             # the site may only be starting late.
             resumes=not site.is_under_up(),
@@ -96,28 +110,19 @@ def coordinate_processes(
 
 
 def _make_operations(
-    ranks: Ranks | Alone,
-    local: LocalModel,
-    run: AgreedRun,
-    name: str,
-    options: SiteOptions,
-    channel: Channel,
+    ranks: Ranks | Alone, access: ModelAccess, storage: Storage, run: AgreedRun, channel: Channel
 ) -> Operations:
     """Create the object that copies fragments out of this process's model, and writes merged ones
-    into it. If the site has a checkpoint folder, it also saves its part of the merged model there.
+    into it. It may also save its part of the merged model on disk.
     """
-    folder = None
-    if options.checkpoint is not None:
-        folder = options.checkpoint / f"{name}.{ranks.rank}.model"
-    weights = ranks.agreed(local.weights)
-    operations = operations_for(ranks, run.layout, weights, channel, run.run_id, folder)
+    operations = operations_for(ranks, access, channel, storage, run.run_id)
     # This is written beside the saved part, so that the folders alone can restore the model.
     operations.saved.description = ShardDescription(
         run=run.name,
         run_id=run.run_id,
         rank=ranks.rank,
         num_processes=ranks.size,
-        boxes=dict(operations.model.division.boxes[ranks.rank]),  # its slice of each tensor
+        boxes=as_saved(access.division.boxes[ranks.rank]),
         layout=run.layout.to_dict(),
         files=run.files,
     )
@@ -125,17 +130,15 @@ def _make_operations(
 
 
 def make_spot_checks(
-    ranks: Ranks | Alone, local: LocalModel, name: str, processes: OneProcess | Together
+    ranks: Ranks | Alone,
+    local: LocalModel,
+    model: SiteModel,
+    name: str,
+    processes: OneProcess | Together,
 ) -> SpotChecks:
     """Set up the checks that the loop trains the same tensors that Atoll merges."""
     access = processes.operations.model
-    uses_zero = bool(local.engine)  # DeepSpeed's ZeRO, which trains a copy of the weights
-    # If the script has chosen the tensors to merge (`params`), or with ZeRO, the merged tensors
-    # aren't the model's own parameters.
-    model = local.model if local.params is None and not uses_zero else None
-    # ZeRO's optimizer holds flat copies of many tensors, which can't be matched to the merged ones.
-    optimizers = () if uses_zero else local.optimizers
-    spot_checks = ranks.agreed(lambda: SpotChecks(name, access, model, optimizers, local.frozen()))
+    spot_checks = ranks.agreed(lambda: SpotChecks(name, access, model, local.optimizers))
     # Wrap every install, so that the checks can tell Atoll's changes from the script's.
     access.installing = spot_checks.installing
     return spot_checks
@@ -145,7 +148,7 @@ def make_membership(
     ranks: Ranks | Alone, run: AgreedRun, name: str, options: SiteOptions, plan: Plan | None
 ) -> Membership:
     """Collect the facts about this learner that stay fixed while it is in the run."""
-    data_group = _data_group(ranks, options.same_data)
+    data_group = _data_group(ranks, same_data_ranks(options))
     # The upper limit on the learning rate only applies to Adam.
     has_ceiling = plan is not None and plan.job.optimizer == "adam"
     ceiling = run.rate_ceiling if has_ceiling else inf
@@ -177,8 +180,9 @@ def hook_optimizers(
     """Register all hooks that a learner needs. It removes them when it closes."""
     access = processes.operations.model
     hooks = []
+    have_all_optimizers = all(processes.ranks.exchange(bool(optimizers)))  # a stage may be frozen
     with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
-        if optimizers and isinstance(processes, Together):
+        if have_all_optimizers and isinstance(processes, Together):
             # Counting steps shows whether the processes are out of step with each other.
             hooks.append(processes.count_steps_of(optimizers[-1]))
         for optimizer in optimizers:
@@ -192,13 +196,12 @@ def hook_optimizers(
     return hooks
 
 
-def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> DataGroup:
+def _data_group(ranks: Ranks | Alone, same_data: Sequence[int] | None) -> DataGroup:
     """Which part of the data this process trains on. Only one process per part counts tokens.
 
     `same_data` has the processes that get the same batches as this one, as in tensor parallelism.
     """
-    peers = [ranks.rank] if same_data is None else dist.get_process_group_ranks(same_data)
-    leader = min(peers)  # a group is identified by its lowest rank
+    leader = min(same_data or [ranks.rank])  # a group is identified by its lowest rank
     leaders = sorted(set(ranks.exchange(leader)))
     return DataGroup(
         group=leaders.index(leader), num_groups=len(leaders), counts_tokens=leader == ranks.rank

@@ -86,3 +86,9 @@ def finite_on_host(value: Scalar) -> float | None:
         return None
     number = float(value)
     return number if math.isfinite(number) else None
+
+
+def finite_metrics(metrics: Mapping[str, Scalar]) -> dict[str, float]:
+    """The metrics that are finite and in host memory."""
+    numbers = {name: finite_on_host(value) for name, value in metrics.items()}
+    return {name: number for name, number in numbers.items() if number is not None}

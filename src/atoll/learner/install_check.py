@@ -144,7 +144,7 @@ class InstallCheck:
         """Copy evenly spaced values of each slice, in fp32. The positions never change."""
         samples = []
         for slice_ in slices:
-            values = self._access.tensors[slice_.name].flatten()[slice_.start : slice_.stop]
+            values = self._access.read(slice_)
             # `| 1` makes the stride odd. An even one could hit the same columns in every row.
             stride = (len(values) // VALUES_PER_SLICE) | 1
             samples.append(values[::stride].to(self._access.device, torch.float32, copy=True))

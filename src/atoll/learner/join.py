@@ -3,9 +3,9 @@
 `join_with` has the steps in order, and is also what `Site.join` calls. It may wait for the syncer,
 and logs why.
 
-    1. check the site's own setup                        `setup_check.py`
+    1. check the site's own setup, and its model         `setup_check.py`, `site_model.py`
     2. get the run's settings, and compare the models    `agreement.py`
-    3. build the learner's parts                         `assembly.py`
+    3. check that it fits, and build the learner's parts `distributed/storage.py`, `assembly.py`
     4. enter the run, and wait for its weights
     5. prepare the optimizers, and reseed                `seeding.py`
 
@@ -46,12 +46,14 @@ from atoll.learner.assembly import (
     coordinate_processes,
     hook_optimizers,
     make_membership,
+    make_model_access,
     make_scaled_steps,
     make_spot_checks,
 )
 from atoll.learner.channel import Channel
 from atoll.learner.distributed.ranks import Alone, Ranks
-from atoll.learner.distributed.weights import reshard
+from atoll.learner.distributed.split_model import SplitModel
+from atoll.learner.distributed.storage import Storage, check_syncer_disk, choose_storage
 from atoll.learner.distributed.zero import set_accumulation
 from atoll.learner.driver import LearnerDriver
 from atoll.learner.errors import JoinError, short_traceback
@@ -60,15 +62,16 @@ from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.local_model import LocalModel, unwrapped
-from atoll.learner.optimizer_facts import has_state, with_optimizers
+from atoll.learner.optimizer_facts import adam_groups, has_state, kind_of_training, with_optimizers
 from atoll.learner.optimizers import addresses_of
-from atoll.learner.pretrained import trained_norms, were_replaced
+from atoll.learner.pretrained import kind_of_start, trained_norms, were_replaced
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.scaled_steps import REWARM_STEPS, ScaledSteps
 from atoll.learner.seeding import seed_process
 from atoll.learner.setup_check import check_setup_and_name, host_name
-from atoll.learner.site_options import SiteOptions, with_environment
+from atoll.learner.site_model import site_model
+from atoll.learner.site_options import SiteOptions, with_environment, with_same_data
 
 JOINED = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
 OTHER_WEIGHTS = (
@@ -88,7 +91,7 @@ open learners can't share any of these.
 
 @short_traceback
 def join(
-    model: nn.Module | None,
+    model: nn.Module | SplitModel | None,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None = None,
     *,
     invite: str | Path | Invite = "",
@@ -107,6 +110,9 @@ def join(
     variables `ATOLL_INVITE` and `ATOLL_NAME`, and the name then to the hostname. `params` lists the
     tensors to merge, if they aren't simply the model's parameters. `tokenizer` is included when the
     model is exported. Raises `JoinError` if joining fails.
+
+    With several processes, `model` may use DDP, FSDP, DTensors or DeepSpeed's ZeRO. If it is split
+    in any other way, such as into pipeline stages, pass a `SplitModel`.
 
     With `join`, each site keeps its full batch size, and the sites only share the run's total
     number of steps. To have Atoll divide your batch, your dataset and your training length among
@@ -138,28 +144,35 @@ def join_with(
     invite = invite_or_default(invite)
     name = name or os.environ.get(site.NAME, "")
     options = with_environment(options)
-    until_s = time.monotonic() + options.join_s
     require_main_thread(options.leave_on)
     ranks = _connect_ranks(options)
 
     # Check this site's own setup, before anything is sent.
     local = ranks.agreed(local.inside_deepspeed)  # finds the DeepSpeed engine, if there is one
-    name = check_setup_and_name(ranks, local, name)
-    if ranks.size > 1:
-        reshard(local.model)  # an earlier forward pass may have left FSDP's parameters gathered
+    listing = ranks.agreed(lambda: local.list_pieces(ranks))
+    name = check_setup_and_name(ranks, local, listing.weights, name)
+    model = site_model(ranks, listing, local.is_split)
+    options = with_same_data(options, local.modules)
+    until_s = time.monotonic() + options.join_s
 
     # Get the run's settings, and check that the model matches the run's.
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
-    run = agree_on_run(ranks, local, endpoint, until_s)
+    run = agree_on_run(ranks, local, model, endpoint, until_s)
 
     # Build the learner.
-    claims = _claims_of(run, name, local)
+    claims = _claims_of(run, name, [*local.parameters(), *listing.weights.tensors()])
     _close_earlier_learners(claims)
     if plan is not None:
         plan = with_optimizers(plan, local.optimizers, run.rate_ceiling)
         _set_deepspeed_accumulation(ranks, local, plan)
-    processes = coordinate_processes(ranks, local, run, name, options, plan)
-    spot_checks = make_spot_checks(ranks, local, name, processes)
+    start = kind_of_start(ranks, local, run, model)  # new or pretrained weights
+    is_reinforcement = run.terms.job.training == "reinforcement"
+    training = kind_of_training(start, local.distinct_optimizers, plan, is_reinforcement)
+    access = make_model_access(ranks, local, model, run)
+    folder = options.checkpoint and options.checkpoint / f"{name}.{ranks.rank}.model"
+    storage = choose_storage(ranks, access, run.terms, folder, is_new_model=start == "new")
+    processes = coordinate_processes(ranks, access, storage, run, options, plan, training)
+    spot_checks = make_spot_checks(ranks, local, model, name, processes)
     membership = make_membership(ranks, run, name, options, plan)
     scaled = make_scaled_steps(local, run, processes.channel)
     hooks = hook_optimizers(local.optimizers, processes, spot_checks, scaled)
@@ -167,9 +180,11 @@ def join_with(
     _claims_by_learner[learner] = claims
 
     # Enter the run. This replaces the model's weights with the run's.
-    model_access = processes.operations.model
-    own_norms = trained_norms(model_access.layout, model_access.tensors)
+    own_norms = trained_norms(listing.weights)
     _enter(learner, processes.channel, run, options.join_s)
+    if run.terms.checks_resources and not learner.why_over:
+        with _closing_on_error(learner):  # only now has the syncer said how long the run is
+            _check_syncer_disk(ranks, run, storage, processes.channel.progress.extent.rounds)
     site.tell_supervisor("joined")
 
     # Get ready for the first step, unless the run has already ended.
@@ -183,7 +198,7 @@ def join_with(
             seed_process(membership, learner.incarnation)
             if run.endpoint is not None:  # only rank 0 logs
                 log.info(JOINED, name, run.name, run.endpoint, optimizer_note)
-                if not is_under_way and were_replaced(own_norms, model_access.tensors):
+                if not is_under_way and were_replaced(own_norms, listing.weights):
                     log.warning(OTHER_WEIGHTS, name)
             learner.notice.listen(options.leave_on)
     set_current(learner)  # learning-rate schedules follow this learner from now on
@@ -248,6 +263,18 @@ def _enter(learner: LearnerRuntime, channel: Channel, run: AgreedRun, limit_s: f
     raise error from None
 
 
+def _check_syncer_disk(
+    ranks: Ranks | Alone, run: AgreedRun, storage: Storage, num_rounds: int
+) -> None:
+    """Raise JoinError in all processes if the first finds the syncer's disk too small."""
+
+    def check() -> None:
+        if ranks.is_first:
+            check_syncer_disk(run.terms.syncer_needs, storage.syncer_room_bytes, num_rounds)
+
+    ranks.agreed(check)
+
+
 def _refuse_if_meant_to_train(learner: LearnerRuntime) -> None:
     """Exit if the launcher expected this site to train, although the run has ended. Otherwise the
     script would go on, and save over its earlier results.
@@ -286,8 +313,11 @@ def _start_optimizers(
         return "the optimizer keeps its current state"
     if not is_under_way:
         return "the optimizer starts fresh, because the run is new"
+    # Each Adam's `eps` takes an exchange between all processes, so it needs a partner in each.
+    adams = [steps for steps, it in zip(scaled, local.optimizers, strict=True) if adam_groups(it)]
+    with_partners = adams[: min(ranks.exchange(len(adams)))]
     for steps in scaled:
-        steps.warm_up(ranks.exchange)
+        steps.warm_up(ranks.exchange if steps in with_partners else None)
     return f"the optimizer starts fresh, with a warm-up of {REWARM_STEPS} steps"
 
 
@@ -300,9 +330,9 @@ def endpoint_to(invite: str | Path | Invite, options: SiteOptions, name: str = "
         raise JoinError(str(error), is_temporary(error)) from None
 
 
-def _claims_of(run: AgreedRun, name: str, local: LocalModel) -> set[object]:
+def _claims_of(run: AgreedRun, name: str, tensors: Sequence[Tensor]) -> set[object]:
     """What this learner can't share with another in this process: its name and its parameters."""
-    claims: set[object] = {(run.run_id, name), *addresses_of(local.parameters().values())}
+    claims: set[object] = {(run.run_id, name), *addresses_of(tensors)}
     claims.discard(0)  # the address of every empty shard
     return claims
 

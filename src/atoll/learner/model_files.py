@@ -27,7 +27,7 @@ from torch import Tensor, nn
 
 from atoll.common.protocol.model_files import MAX_FILES, MODEL_FILES_BYTES, Dtype, ModelFiles
 from atoll.common.protocol.sanitize import is_hub_name, is_sentence_layer, model_files_in
-from atoll.learner.distributed.weights import modules_of
+from atoll.learner.distributed.module_pieces import modules_of
 from atoll.tensors.describe import describe
 from atoll.tensors.shards import place_of
 

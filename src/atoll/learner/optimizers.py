@@ -9,6 +9,7 @@ are close to the parameters. Once training has begun, the check never waits for 
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 
@@ -39,19 +40,21 @@ log = logging.getLogger("atoll.learner")
 
 def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) -> None:
     """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
-    addresses = addresses_of(merged)
+    addresses = sorted(addresses_of(merged))
     for optimizer in optimizers:
-        if addresses.isdisjoint(addresses_of(parameters_of(optimizer))):
+        # A process may have only empty shards of an optimizer's parameters.
+        trained = [each for each in parameters_of(optimizer) if local_shard(each).numel()]
+        if trained and not any(contains_any(parameter, addresses) for parameter in trained):
             raise OptimizerError(
                 f"{type(optimizer).__name__} trains none of the model's tensors: it belongs to "
                 "another model, trains fp32 copies, or was made before the model was sharded. Pass "
                 "this model's optimizer, made after fully_shard, or pass the copies as "
-                "params={name: tensor}"
+                "params={name: tensor} or in an atoll.SplitModel"
             )
         unmerged = [
             str(tuple(parameter.shape))
-            for parameter in parameters_of(optimizer)
-            if parameter.requires_grad and local_shard(parameter).data_ptr() not in addresses
+            for parameter in trained
+            if parameter.requires_grad and not contains_any(parameter, addresses)
         ]
         if unmerged:
             log.warning(
@@ -65,6 +68,16 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
 def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
     """The tensors' addresses in memory. Tied tensors have the same address."""
     return {local_shard(tensor).data_ptr() for tensor in tensors}
+
+
+def contains_any(tensor: Tensor, addresses: Sequence[int]) -> bool:
+    """Whether one of these sorted addresses lies in a tensor's memory. An optimizer's flat tensor
+    may contain many merged tensors, and needn't begin with one.
+    """
+    part = local_shard(tensor)
+    index = bisect_left(addresses, part.data_ptr())
+    num_bytes = part.numel() * part.element_size()
+    return index < len(addresses) and addresses[index] < part.data_ptr() + num_bytes
 
 
 def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:

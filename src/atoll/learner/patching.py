@@ -8,6 +8,7 @@ because scripts load those later without Atoll.
 
 from __future__ import annotations
 
+import gc
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial, wraps
@@ -56,3 +57,14 @@ def _reduce_without(left_out: set[int], hooks: Callable[[], Any], _protocol: int
     kept = [(key, hook) for key, hook in hooks().items() if key not in left_out]
     # The class, its arguments, no state, no list items, and the dictionary's items.
     return OrderedDict, (), None, None, iter(kept)
+
+
+def instances_of(kind: type) -> list[Any]:
+    """All objects of a class in this process. Every object refers to its class, so the search
+    starts there. `gc.get_objects()` would crash any other thread that is building a tuple.
+    """
+    kinds = [kind]
+    for known in kinds:  # the list grows during the loop
+        kinds += known.__subclasses__()
+    gc.unfreeze()  # the script's `gc.freeze` would hide the objects
+    return [referrer for referrer in gc.get_referrers(*kinds) if issubclass(type(referrer), kind)]

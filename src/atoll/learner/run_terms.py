@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import msgspec
 
 from atoll.common.links import LinkError
+from atoll.common.protocol.syncer_needs import SyncerNeeds
 from atoll.core.job import RunRules
 from atoll.core.job_settings import JobSettings
 from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting
@@ -23,7 +24,7 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 
 @dataclass(frozen=True, slots=True)
 class RunTerms:
-    """The run's settings, the same for every learner."""
+    """The run's settings, and what the syncer says about itself."""
 
     protocol: ProtocolSettings
     """The settings of the method, such as the numbers of expected sites and of fragments."""
@@ -59,6 +60,9 @@ class RunTerms:
     """The secret for checksums of the model's inputs (`adapter/inputs.py`). Empty for guests."""
     job: JobSettings = field(default_factory=JobSettings)
     """The user's corrections to what Atoll guesses about a site's training."""
+    checks_resources: bool = True
+    """Whether a site is refused if the run can't fit into the memory or onto the disk."""
+    syncer_needs: SyncerNeeds = field(default_factory=SyncerNeeds)
 
     @property
     def rules(self) -> RunRules:

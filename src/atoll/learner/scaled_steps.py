@@ -103,14 +103,14 @@ class ScaledSteps:
             self._optimizer.register_load_state_dict_post_hook(self._after_loading),
         ]
 
-    def warm_up(self, exchange: Exchange = lambda own: [own]) -> None:
+    def warm_up(self, exchange: Exchange | None = lambda own: [own]) -> None:
         """Go easy on an optimizer that starts without state in a run that is under way.
 
         It gets lower learning rates for the next `REWARM_STEPS` steps. `exchange` gathers a value
-        from each of the site's processes.
+        from each of the site's processes. If it is None, Adam's `eps` isn't raised.
         """
         self._warm_up_step = 1
-        if adam_groups(self._optimizer):
+        if exchange is not None and adam_groups(self._optimizer):
             self._eps = FadingEps(self._optimizer, exchange)
 
     def _after_loading(self, optimizer: Optimizer) -> None:

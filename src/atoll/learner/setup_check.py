@@ -7,15 +7,17 @@ import socket
 
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.learner.distributed.ranks import Alone, Ranks
-from atoll.learner.distributed.weights import modules_of
+from atoll.learner.distributed.weights import Weights
 from atoll.learner.errors import JoinError
 from atoll.learner.local_model import LocalModel
 from atoll.learner.optimizers import CopySearch, refuse_fp16, refuse_unrelated
 
 
-def check_setup_and_name(ranks: Ranks | Alone, local: LocalModel, given_name: str) -> str:
+def check_setup_and_name(
+    ranks: Ranks | Alone, local: LocalModel, weights: Weights, given_name: str
+) -> str:
     """Run `_check_setup` in every process. Returns the site's name, which they must agree on."""
-    name = ranks.agreed(lambda: _check_setup(local, given_name, ranks.size))
+    name = ranks.agreed(lambda: _check_setup(local, weights, given_name, ranks.size))
     names = set(ranks.exchange(name))
     if len(names) > 1:
         said = ", ".join(sorted(names))
@@ -23,18 +25,10 @@ def check_setup_and_name(ranks: Ranks | Alone, local: LocalModel, given_name: st
     return name
 
 
-def _check_setup(local: LocalModel, name: str, num_processes: int) -> str:
+def _check_setup(local: LocalModel, weights: Weights, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
-    parameters = local.parameters()
-    modules = modules_of(local.model)
-    if any(type(module).__name__ == "FullyShardedDataParallel" for module in modules):
-        raise JoinError(
-            "FullyShardedDataParallel hides the model's parameters: shard the model with "
-            "torch.distributed.fsdp.fully_shard. With accelerate, set fsdp_version: 2, and with a "
-            'Trainer, fsdp_config={"version": 2}'
-        )
     if local.engine is None:
-        refuse_unrelated(local.optimizers, parameters.values())
+        refuse_unrelated(local.optimizers, [*local.parameters(), *weights.tensors()])
         refuse_fp16(local.optimizers)
         CopySearch(local.optimizers).check_and_wait()
     if not name and num_processes > 1:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import signal
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch.distributed as dist
+from torch import nn
 
 from atoll.common.protocol import site
 from atoll.core.settings import LEAVE_S
+from atoll.learner.distributed.module_pieces import tensor_parallel_ranks
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +39,26 @@ class SiteOptions:
     """
     max_alone_s: float = 0.0
     """After this long without the syncer, `step()` returns False. 0 means no limit."""
-    same_data: dist.ProcessGroup | None = None
-    """The group of processes that train on the same batches. For tensor parallelism, pass
-    `mesh["tp"].get_group()`. If None, each process has its own batches."""
+    same_data: dist.ProcessGroup | Sequence[int] | None = None
+    """The processes that train on the same batches as this one, as a group or as a list of ranks:
+    all of its tensor-parallel peers and pipeline stages. If None, they are the processes along a
+    dimension called "tp" of the model's device mesh. Without that, each has its own batches."""
     tapes: Path | None = None
     """A folder in which to record this learner's decisions. If None, nothing is recorded."""
+
+
+def same_data_ranks(options: SiteOptions) -> Sequence[int] | None:
+    """`options.same_data` as a list of ranks."""
+    if options.same_data is None or isinstance(options.same_data, Sequence):
+        return options.same_data
+    return dist.get_process_group_ranks(options.same_data)
+
+
+def with_same_data(options: SiteOptions, models: Sequence[nn.Module]) -> SiteOptions:
+    """Fill in `same_data` from the device meshes of these models, unless it is set."""
+    if options.same_data is not None:
+        return options
+    return replace(options, same_data=tensor_parallel_ranks(models))
 
 
 def with_environment(options: SiteOptions) -> SiteOptions:

@@ -1,8 +1,8 @@
 """Checks that the model which Atoll merges is the model that the loop trains.
 
 A learner can follow the protocol perfectly and still be disconnected from its model. Its loss
-falls, its pseudo-gradients are merged, and the run's model learns nothing. Two things must hold,
-and a learner stops if it finds that one doesn't:
+falls, its pseudo-gradients are merged, and the run's model learns nothing. Three things must
+hold, and a learner stops if it finds that one doesn't:
 
 **Atoll reads the tensors that the loop trains.** Every trained parameter must be in the memory that
 Atoll reads. This is checked by comparing addresses, when the learner joins and every
@@ -12,6 +12,8 @@ Atoll reads. This is checked by comparing addresses, when the learner joins and 
 after a merged fragment is written into the model. It also notices steps that change nothing.
 `CopySearch` (`optimizers.py`) looks for copies of the weights in the optimizer's state, which a
 schedule-free optimizer or Lookahead would write back.
+
+**Copies of a parameter are equal** in all of the site's processes (`distributed/copy_check.py`).
 
 This file also detects weights that were replaced after the last step, as when a script copies its
 EMA into the model. That isn't training, so the learner calls `were_weights_replaced` before it
@@ -31,10 +33,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from atoll.learner.distributed.model_access import ModelAccess
-from atoll.learner.distributed.zero import ZeroWeights, engine_of
+from atoll.learner.distributed.zero import engine_of
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.install_check import InstallCheck
-from atoll.learner.optimizers import CopySearch, addresses_of, parameters_of
+from atoll.learner.optimizers import CopySearch, addresses_of, contains_any, parameters_of
+from atoll.learner.site_model import SiteModel
 from atoll.tensors.shards import is_sharded, local_shard
 
 COMPARE_EVERY = 64
@@ -55,27 +58,22 @@ class SpotChecks:
     """The checks for one process. The constructor raises ValueError if a trained parameter isn't
     among the merged tensors.
 
-    `site` is the learner's name. `access.tensors` has the tensors that Atoll merges, by name.
-    `model` is None if the script has chosen those itself. `frozen` has the parameters that were
-    frozen when the learner joined, which aren't merged.
+    `site` is the learner's name. `access.weights` has the pieces that Atoll merges.
     """
 
     def __init__(
-        self,
-        site: str,
-        access: ModelAccess,
-        model: nn.Module | None,
-        optimizers: Sequence[Optimizer],
-        frozen: Mapping[str, Tensor],
+        self, site: str, access: ModelAccess, model: SiteModel, optimizers: Sequence[Optimizer]
     ):
         self._site = site
         self._access = access
-        self._model = model
-        self._frozen = frozen
+        self._modules = model.own.trained_modules
+        self._frozen: Mapping[str, Tensor] = model.own.frozen
+        """The parameters that were frozen when the learner joined, which aren't merged."""
+        self._copy_check = model.copy_check
         self._step = 0
 
         # For comparing addresses.
-        named = {} if model is None else dict(model.named_parameters())
+        named = self._named_parameters()
         self._left_out = {
             name
             for name, parameter in named.items()
@@ -85,12 +83,12 @@ class SpotChecks:
         PEFT keeps beside its trained copies.
         """
         self._sharded = {name for name, parameter in named.items() if is_sharded(parameter)}
-        merged = addresses_of(access.tensors.values())
+        merged = sorted(addresses_of(access.weights.tensors()))
         self._optimized = {
             f"parameter {number} of {type(optimizer).__name__}": parameter
             for optimizer in optimizers
             for number, parameter in enumerate(parameters_of(optimizer))
-            if local_shard(parameter).data_ptr() in merged
+            if contains_any(parameter, merged)
         }
         """The optimizers' parameters that were in the merged memory when the learner joined. They
         have to stay there. The keys are descriptions, for error messages.
@@ -98,9 +96,10 @@ class SpotChecks:
 
         # For `were_weights_replaced`.
         # A slice is a range of values in one tensor. `access` lists this process's by fragment.
-        own_slices = chain.from_iterable(access.slices)
-        names = [slice_.name for slice_ in own_slices if not slice_.span.piece.is_buffer]
-        self._watched_names = Random(0).sample(names, min(NUM_WATCHED, len(names)))
+        slices = [
+            slice_ for slice_ in chain.from_iterable(access.slices) if not slice_.is_statistic
+        ]
+        self._watched = Random(0).sample(slices, min(NUM_WATCHED, len(slices)))
         self._last_values: list[Tensor] = []
         """Samples of the watched parameters after the last step. Empty after a later install."""
 
@@ -120,6 +119,7 @@ class SpotChecks:
         """
         self._step += 1
         self._copies.stepped(self._step)
+        self._copy_check.stepped(self._step)
         if self._step == 1:
             self._refuse_late_deepspeed()
         name = self._find_unmerged() if self._step % COMPARE_EVERY == 1 else ""
@@ -136,9 +136,8 @@ class SpotChecks:
 
     def _refuse_late_deepspeed(self) -> None:
         """Raise if a DeepSpeed engine manages the weights now, but didn't when the site joined."""
-        weights = self._access.tensors
-        joined_with_deepspeed = isinstance(weights, ZeroWeights)
-        if not joined_with_deepspeed and engine_of(weights.values()):
+        # If the site has joined with DeepSpeed, its pieces aren't parameters of an engine.
+        if engine_of(self._access.weights.tensors()):
             raise LearnerOverError(
                 "DeepSpeed was set up after this site joined, and its own copy of the weights "
                 "would overwrite every merge: join after deepspeed.initialize, or after prepare"
@@ -154,6 +153,7 @@ class SpotChecks:
         """Remember a few weights for `were_weights_replaced`. Call this at the end of
         `Learner.step`.
         """
+        self._copy_check.before_step(self._step + 1)
         # With JAX, for example, the tensors are copies of the trained ones. Only Atoll writes them.
         are_copies = self._access.refresh is not None
         if not are_copies:
@@ -170,8 +170,8 @@ class SpotChecks:
 
     def _watched_values(self) -> Iterator[Tensor]:
         """Evenly spaced values from each watched tensor, as views."""
-        for name in self._watched_names:
-            values = self._access.tensors[name].detach()
+        for slice_ in self._watched:
+            values = self._access.weights.tensor(slice_.name, slice_.box)
             # `flatten` would copy a whole tensor that is stored in another order.
             stride = max(1, values.numel() // WATCHED_VALUES)
             yield values.as_strided((values.numel() // stride,), (stride,))
@@ -185,17 +185,18 @@ class SpotChecks:
 
     def _find_unmerged(self) -> str:
         """The name of a trained parameter whose memory Atoll doesn't read, if there is one."""
-        named = {} if self._model is None else dict(self._model.named_parameters())
         trained: dict[str, Tensor] = {
             name: parameter
-            for name, parameter in named.items()
+            for name, parameter in self._named_parameters().items()
             if parameter.requires_grad and name not in self._left_out
             # While FSDP has gathered a parameter, the model shows that temporary copy.
             if is_sharded(parameter) or name not in self._sharded
         }
-        merged = addresses_of(self._access.tensors.values())
+        merged = sorted(addresses_of(self._access.weights.tensors()))
         for name, parameter in (trained | self._optimized).items():
-            part = local_shard(parameter)
-            if part.numel() and part.data_ptr() not in merged:
+            if local_shard(parameter).numel() and not contains_any(parameter, merged):
                 return str(name)
         return ""
+
+    def _named_parameters(self) -> dict[str, nn.Parameter]:
+        return dict(pair for module in self._modules for pair in module.named_parameters())

@@ -50,8 +50,6 @@ data to the other processes."""
 
 LIFTED_S = 2.2e-11
 """The extra CPU time of the `lifted` merge rule, per parameter and unit of the model's width."""
-LIFTED_BYTES_PER_PARAM = 24
-"""The memory that the `lifted` rule needs per parameter of the matrix that it is working on."""
 
 
 def merge_s(params: int, num_learners: int, rule: Rule) -> float:

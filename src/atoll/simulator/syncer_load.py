@@ -32,6 +32,7 @@ from atoll.simulator.round_traffic import RoundTraffic, link_s
 from atoll.syncer.merger.pool import num_processes
 from atoll.syncer.service_settings import ServiceSettings
 from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.needs import LIFTED_BYTES_PER_PARAM
 from atoll.tensors.settings import Rule
 from atoll.tensors.sizes import encoded_bytes
 
@@ -210,7 +211,7 @@ class SyncerLoad(RoundTraffic):
     def memory_bytes(self) -> float:
         """The syncer's total memory: processes, merge state, uploads, and one merge's workspace."""
         state = STATE_BYTES_PER_PARAM * self.setup.params - self.state_on_disk_bytes
-        merge = costs.LIFTED_BYTES_PER_PARAM * self.fragment_params if self.rule == "lifted" else 0
+        merge = LIFTED_BYTES_PER_PARAM * self.fragment_params if self.rule == "lifted" else 0
         processes = (1 + self.num_mergers) * costs.PROCESS_BYTES
         return processes + state + self.upload_memory_bytes + merge
 

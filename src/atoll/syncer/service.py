@@ -40,6 +40,7 @@ from atoll.core.reasons import ENDED
 from atoll.syncer import Refusal, SyncerError
 from atoll.syncer.api.accept import listen
 from atoll.syncer.api.server import ApiServer
+from atoll.syncer.capacity import scratch_folder, spare_memory_bytes, usable_cores
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.log_thread import LogThread
@@ -213,9 +214,11 @@ class SyncerService:
             PoolOptions(
                 blobs=self.driver.context.log.blobs,
                 store=store if is_bucket(store) else str(Path(store).absolute()),
-                scratch=options.scratch,
+                scratch=options.scratch or scratch_folder(self.driver.context.log.blobs),
                 uplink=self.settings.uplink,  # how the learners' uploads are compressed
                 num_learners=self.settings.protocol.M,  # how many the run expects
+                num_cores=usable_cores(self.settings),
+                spare_bytes=spare_memory_bytes(self.settings, layout),
                 tls=options.tls,
                 on_ray=bool(self.settings.service.ray),
                 gate=self._api.tile_gate,  # decides which requests a merger may serve

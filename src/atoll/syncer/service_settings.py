@@ -21,6 +21,8 @@ class ServiceSettings:
     """`host:port` of a second syncer, for the invite."""
     memory_bytes: int = field(default=0, metadata=INTERNAL)
     """Memory limit for uploads that aren't merged yet; 0: a third of the mergers' memory."""
+    cores: int = 0
+    """The most CPU cores that the syncer uses. 0: all, or a quarter on a Slurm login node."""
     keep_snapshots: int = 10
     """How many snapshots to keep for `atoll rollback`, spread evenly over the budget. The oldest
     are deleted if they take more than a quarter of the free disk.
@@ -55,7 +57,14 @@ class ServiceSettings:
     """Longest time between two snapshots, if there are merges."""
 
     def __post_init__(self) -> None:
-        for name in ("max_hours", "price_per_gb", "price_per_hour", "max_cost"):
+        for name in (
+            "max_hours",
+            "price_per_gb",
+            "price_per_hour",
+            "max_cost",
+            "cores",
+            "keep_snapshots",
+        ):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 0 or more")
         for name in ("machine_prices", "site_prices"):
@@ -67,8 +76,6 @@ class ServiceSettings:
             raise SettingsError(
                 f"port = {self.port} must be between 0 and 65535; 0 picks a free one"
             )
-        if self.keep_snapshots < 0:
-            raise SettingsError(f"keep_snapshots = {self.keep_snapshots}: set it to 0 or more")
         if self.standby:
             try:
                 parse_address(self.standby)

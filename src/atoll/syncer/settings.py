@@ -143,6 +143,7 @@ class SyncerSettings:
             "job": msgspec.to_builtins(self.job),
             "dataset_items": run.shared_items,
             "has_own_data": run.has_own_data,
+            "checks_resources": not run.skip_resource_check,
         }
 
 

@@ -19,7 +19,6 @@ from contextlib import suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
-from rich.filesize import decimal
 
 from atoll.common.store import DiskFull, StoreError
 from atoll.common.store.folder import FolderBlobs
@@ -27,22 +26,12 @@ from atoll.common.store.log.chain import Chain
 from atoll.common.store.log.retention import excess_milestones, make_room, remove_unneeded
 from atoll.common.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
-from atoll.syncer.open_run import OpenRun
-from atoll.tensors.sizes import encoded_bytes
 
 log = logging.getLogger("atoll.syncer")
 
-MIN_COPIES = 5
-"""The least disk space that a long run needs, in full copies of the model: two kept copies, a new
-copy, and the increments.
-"""
 SNAPSHOT_DELETED = (
     "the snapshot at {} of the budget was deleted: snapshots for rollbacks may only take a quarter "
     "of the free disk"
-)
-LOW_DISK_SPACE = (
-    "a long run needs at least {} in {}, and {} are free there. If a trainer saves its checkpoints "
-    "on that disk, free some space, or put the run on another disk"
 )
 
 
@@ -66,7 +55,7 @@ class SnapshotStore:
         """The last snapshot that was written."""
         self.retention = context.settings.retention
         self.disk_warnings: list[str] = []
-        """For the user: the run may take most of the free disk, or had to delete a snapshot."""
+        """For the user: the snapshots for rollbacks that had to be deleted."""
         self._blobs = context.log.blobs
         self._counts = context.counts
         self._trimmed: Snapshot | None = None
@@ -149,17 +138,6 @@ class SnapshotStore:
         if self.newest is not None and self.newest is not self._trimmed:
             with suppress(StoreError):  # the write that needs the room reports the trouble
                 self.newest = self._trimmed = make_room(self._blobs, self.newest)
-
-    def check_disk(self, run: OpenRun) -> None:
-        """Warn if a long run would take more than half of the available disk space."""
-        if not isinstance(self._blobs, FolderBlobs):
-            return
-        folder = self._blobs.root
-        needed_bytes = MIN_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
-        free_bytes = self.free_bytes()
-        own_bytes = _model_bytes(run.parameters.chains.values())
-        if 2 * needed_bytes > free_bytes + own_bytes:
-            self._warn(LOW_DISK_SPACE.format(decimal(needed_bytes), folder, decimal(free_bytes)))
 
     def _warn(self, text: str) -> None:
         log.warning("%s", text)

@@ -85,7 +85,6 @@ class Snapshots:
         # Count the earlier syncers' merges too, or a syncer that is restarted often would never
         # fold.
         self._num_merges = sum(chain.num_unfolded for chain in run.parameters.chains.values())
-        self.store.check_disk(run)
 
     def count_merge(self) -> None:
         """Count a merge towards the next snapshot."""

@@ -9,13 +9,13 @@ torch.
 
 from atoll.tensors.layout import Layout
 from atoll.tensors.layout_difference import first_difference
-from atoll.tensors.pieces import FragmentLayout, Kind, Piece, TensorSpec
+from atoll.tensors.pieces import FragmentLayout, FragmentPiece, Kind, TensorSpec
 
 __all__ = [
     "FragmentLayout",
+    "FragmentPiece",
     "Kind",
     "Layout",
-    "Piece",
     "TensorSpec",
     "first_difference",
 ]

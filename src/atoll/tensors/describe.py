@@ -69,6 +69,11 @@ def describe(model: nn.Module) -> ModelDescription:
     return ModelDescription(tuple(specs), tensors, frozen)
 
 
+def describe_tensors(tensors: Mapping[str, Tensor]) -> ModelDescription:
+    """Describe tensors that don't come from a module. None counts as an embedding."""
+    return ModelDescription(tuple(specs_of_tensors(tensors, ())), canonical_tensors(tensors), {})
+
+
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:
     """The model's merged tensors by canonical name, for `flat.gather` and `flat.scatter_`."""
     return dict(describe(model).tensors)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from atoll.tensors.layout import Layout
-from atoll.tensors.pieces import Piece
+from atoll.tensors.pieces import FragmentPiece
 
 
 @torch.no_grad()
@@ -40,7 +40,7 @@ def scatter_(
 
 def rows_of(
     layout: Layout, fragment_index: int, tensors: Mapping[str, Tensor]
-) -> list[tuple[Piece, Tensor]]:
+) -> list[tuple[FragmentPiece, Tensor]]:
     """Each piece of a fragment, with a view of its rows. Checks every shape first."""
     shapes = {spec.name: spec.shape for spec in layout.tensors}
     found = []

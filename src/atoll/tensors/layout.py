@@ -5,8 +5,8 @@ tensor may be split over several fragments. Each row of each tensor is in exactl
 a fragment has no gaps (`Layout.check`).
 
 Every learner computes the layout from the names and shapes of its tensors, and can only join if the
-result matches the run's. So the layout must never depend on the local dtype, device, memory
-addresses or the order of a set.
+result matches the run's, apart from the order of the tensors. So the layout must never depend on
+the local dtype, device or memory addresses.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.tensors.frozen import is_same_tensor
 from atoll.tensors.partition import partition
-from atoll.tensors.pieces import FragmentLayout, Piece, TensorSpec
+from atoll.tensors.pieces import FragmentLayout, FragmentPiece, TensorSpec
 from atoll.tensors.tiles import ALIGN, TILE_NUMEL, Tile, tiles_of
 
 if TYPE_CHECKING:
@@ -132,12 +132,19 @@ class Layout:
     def comparable_to(self, run: Layout) -> Layout:
         """A copy of this layout to compare with the run's. Frozen tensors that differ from the
         run's only by rounding or quantization get the run's digest.
+
+        The same tensors in another order get the run's order and fragments, because no process of a
+        pipeline knows the order of the whole model.
         """
         frozen = dict(self.frozen_digests)
         for name, digest in run.frozen_digests.items():
             if name in frozen and is_same_tensor(frozen[name], digest):
                 frozen[name] = digest
-        return replace(self, frozen_digests=frozen)
+        is_same = {*self.tensors} == {*run.tensors} and self.num_fragments == run.num_fragments
+        ordered = run if is_same else self
+        return replace(
+            self, tensors=ordered.tensors, fragments=ordered.fragments, frozen_digests=frozen
+        )
 
     def to_dict(self) -> dict[str, Any]:
         """Plain values for JSON; `from_dict` restores an equal layout."""
@@ -159,7 +166,7 @@ class Layout:
                 TensorSpec(**{**spec, "shape": tuple(spec["shape"])}) for spec in plain["tensors"]
             ]
             fragments = [
-                FragmentLayout(tuple(Piece(**piece) for piece in pieces))
+                FragmentLayout(tuple(FragmentPiece(**piece) for piece in pieces))
                 for pieces in plain["fragments"]
             ]
             layout = cls(

@@ -38,7 +38,7 @@ from atoll.tensors.codecs import chunk_bounds
 from atoll.tensors.kernels import Kernels, Rates, Term
 from atoll.tensors.lifting import Map, lifted
 from atoll.tensors.measure import STRIP_NUMEL, Measured, measure_tile
-from atoll.tensors.pieces import Piece
+from atoll.tensors.pieces import FragmentPiece
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile, TileSpan
@@ -89,11 +89,11 @@ class MergedTiles:
         self._kernels = kernels
         self._tiles = tiles
         self._pseudo_gradients = [each for each in pseudo_gradients if each.coefficient]
-        self._factors_by_piece: dict[Piece, list[float]] = {}
+        self._factors_by_piece: dict[FragmentPiece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._lifted_tiles: list[TileFile] = []
         """With `lifted`: the result for each tile."""
-        self._spans: dict[Piece, list[_PlacedSpan]] = {}
+        self._spans: dict[FragmentPiece, list[_PlacedSpan]] = {}
         """Where the values of each piece (a tensor's rows in this fragment) are in the tiles."""
         for index, tile in enumerate(tiles):
             for number, span in enumerate(tile.spans):
@@ -133,7 +133,7 @@ class MergedTiles:
         pairs = zip(self._pseudo_gradients, factors, strict=True)
         return [(each.tiles[index].file, factor) for each, factor in pairs if factor]
 
-    def _norm(self, pseudo_gradient: TiledPseudoGradient, piece: Piece) -> float:
+    def _norm(self, pseudo_gradient: TiledPseudoGradient, piece: FragmentPiece) -> float:
         """The norm of one tensor's part of a pseudo-gradient."""
         span_squares = (
             pseudo_gradient.tiles[placed.tile_index].squares[placed.index_in_tile]
@@ -141,7 +141,7 @@ class MergedTiles:
         )
         return sqrt(fsum(span_squares))
 
-    def _limit_norm_(self, values: Tensor, piece: Piece) -> None:
+    def _limit_norm_(self, values: Tensor, piece: FragmentPiece) -> None:
         """Scale lifted values down in place, to at most the weighted sum of the pseudo-gradients'
         norms. The weights are the coefficients of the mean, so late work counts as much here as it
         does there.
@@ -152,7 +152,7 @@ class MergedTiles:
         if length > limit:
             values *= limit / length
 
-    def _rda_factors(self, piece: Piece) -> list[float]:
+    def _rda_factors(self, piece: FragmentPiece) -> list[float]:
         """The factors for which the weighted sum of the pseudo-gradients is their
         radial-directional average, for one tensor.
 
@@ -174,7 +174,7 @@ class MergedTiles:
         pairs = zip(self._pseudo_gradients, factors, strict=True)
         return [each.coefficient if each.is_guest else factor * stretch for each, factor in pairs]
 
-    def _squared_norm_of_sum(self, piece: Piece, factors: Sequence[float]) -> float:
+    def _squared_norm_of_sum(self, piece: FragmentPiece, factors: Sequence[float]) -> float:
         """The squared norm of one tensor's part of sum(factor * pseudo-gradient)."""
         squares = 0.0
         for index, _, span in self._spans[piece]:
@@ -185,7 +185,7 @@ class MergedTiles:
                 squares += float(chunk @ chunk)
         return squares
 
-    def _lifted(self, matrices: Sequence[Piece], map_strips: Map) -> list[TileFile]:
+    def _lifted(self, matrices: Sequence[FragmentPiece], map_strips: Map) -> list[TileFile]:
         """The `lifted` rule: compute the mean for each tile, then lift each matrix in it."""
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]
         means = [file.values().zero_() for file in files]
@@ -207,7 +207,7 @@ class MergedTiles:
         return files
 
 
-def _matrices_in(values: Tensor, piece: Piece) -> Sequence[Tensor]:
+def _matrices_in(values: Tensor, piece: FragmentPiece) -> Sequence[Tensor]:
     """Views of a piece's rows as a matrix, or as one for each expert in a stack."""
     num_rows, rest = divmod(len(values), piece.row_numel)
     if rest:  # a row of this embedding is larger than a tile

@@ -19,6 +19,9 @@ IN_TRANSIT = 1.5
 """A site's peak memory for uploads and downloads, in encoded copies of the model (measured with
 `benchmarks/large_island.py`).
 """
+LIFTED_BYTES_PER_PARAM = 24
+"""The memory that the syncer's `lifted` rule needs per parameter of the matrix that it is working
+on (measured with `benchmarks/large_syncer.py --rule lifted`)."""
 DISK_SHARE = 0.25
 """The share of the free disk that optional files may take: a site's copy of the model, or the
 snapshots for rollbacks. A trainer's checkpoint with Adam's state is three times such a copy.

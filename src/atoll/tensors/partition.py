@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from atoll.core.arithmetic import ceil_div
-from atoll.tensors.pieces import FragmentLayout, Piece, TensorSpec
+from atoll.tensors.pieces import FragmentLayout, FragmentPiece, TensorSpec
 
 MAX_REFINEMENT = 8
 """To improve the balance, the size limit for pieces may shrink to N/P divided by this."""
@@ -56,7 +56,7 @@ def partition(tensors: Sequence[TensorSpec], num_fragments: int) -> tuple[Fragme
         offset = 0
         for part in sorted(parts):
             spec = tensors[part.tensor_index]
-            piece = Piece(
+            piece = FragmentPiece(
                 name=spec.name,
                 kind=spec.kind,
                 is_buffer=spec.is_buffer,

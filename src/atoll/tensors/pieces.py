@@ -51,7 +51,7 @@ class TensorSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class FragmentPiece:
     """Rows `row_start` to `row_stop` (exclusive) of a tensor, at `offset` in the flat fragment."""
 
     name: str
@@ -78,7 +78,7 @@ class Piece:
 class FragmentLayout:
     """The pieces of one fragment, in model order. Together they form one flat fp32 vector."""
 
-    pieces: tuple[Piece, ...]
+    pieces: tuple[FragmentPiece, ...]
 
     @property
     def numel(self) -> int:

@@ -11,9 +11,11 @@ import ctypes
 import mmap
 import os
 import sys
+import tempfile
 import weakref
 from collections import deque
 from contextlib import suppress
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -72,6 +74,18 @@ def private_floats(numel: int) -> Tensor:
         with suppress(OSError):
             memory.madvise(WIPE_ON_FORK)
     return torch.from_numpy(np.frombuffer(memory, np.float32, numel))
+
+
+def bytes_in_file(num_bytes: int, folder: Path) -> Tensor:
+    """Allocate a uint8 tensor in a file without a name, which disappears with the tensor. The
+    operating system only keeps it in memory while there is room.
+    """
+    size = max(1, num_bytes)  # a mapping can't be empty
+    with tempfile.TemporaryFile(dir=folder) as file:
+        file.truncate(size)
+        if sys.platform == "linux":  # otherwise a full disk would crash the process at a write
+            os.posix_fallocate(file.fileno(), 0, size)
+        return torch.from_numpy(np.frombuffer(mmap.mmap(file.fileno(), size), np.uint8, num_bytes))
 
 
 def mapped(num_bytes: int) -> mmap.mmap:

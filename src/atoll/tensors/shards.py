@@ -50,8 +50,10 @@ def is_sharded(tensor: Tensor) -> bool:
 
 @contextmanager
 def gathered(tensor: Tensor) -> Iterator[Tensor]:
-    """Provide the whole tensor, gathering it if it is a DTensor or sharded by ZeRO-3."""
-    if hasattr(tensor, "ds_shape"):
+    """Provide the whole tensor, gathering it if it is a DTensor, or sharded by ZeRO-3 or FSDP1."""
+    if hasattr(tensor, "gather_whole"):  # a placeholder from `learner/distributed/fsdp1.py`
+        yield tensor.gather_whole()
+    elif hasattr(tensor, "ds_shape"):
         with sys.modules["deepspeed"].zero.GatheredParameters(tensor):
             yield tensor
     else:

@@ -14,12 +14,12 @@ Norm weights are recognised by their name and shape: in other layers, `weight` i
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from atoll.core.settings import StartSetting
 from atoll.tensors.layout import Layout
-from atoll.tensors.pieces import Piece, TensorSpec
+from atoll.tensors.pieces import FragmentPiece, TensorSpec
 from atoll.tensors.settings import Start
 
 if TYPE_CHECKING:  # reading a run file mustn't import torch
@@ -68,15 +68,15 @@ def is_varied(lowest: float, highest: float) -> bool:
     return lowest != highest and not is_near_start
 
 
-def is_norm(tensor: TensorSpec | Piece) -> bool:
+def is_norm(tensor: TensorSpec | FragmentPiece) -> bool:
     """Whether this is the weight of a norm layer."""
     return tensor.kind == "vector" and tensor.name.rsplit(".", 1)[-1] in NORM_WEIGHTS
 
 
-def varied_among(tensors: Mapping[str, Tensor]) -> set[str]:
+def varied_among(tensors: Iterable[tuple[str, Tensor]]) -> set[str]:
     """The names of the vectors for which `is_varied` is true."""
     varied = set()
-    for name, tensor in tensors.items():
+    for name, tensor in tensors:
         if tensor.dim() == 1 and tensor.numel():
             lowest, highest = tensor.detach().aminmax()
             if is_varied(float(lowest), float(highest)):

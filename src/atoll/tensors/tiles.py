@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from atoll.core.arithmetic import ceil_div, round_up
-from atoll.tensors.pieces import FragmentLayout, Piece
+from atoll.tensors.pieces import FragmentLayout, FragmentPiece
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 
@@ -49,7 +49,7 @@ class TileSpan:
     the flat fragment, and at `at` in the tile.
     """
 
-    piece: Piece
+    piece: FragmentPiece
     start: int
     numel: int
     at: int = 0
@@ -132,7 +132,7 @@ def tiles_of(
     return tuple(tiles)
 
 
-def _groups_of(pieces: Sequence[Piece], tile_numel: int) -> list[list[list[TileSpan]]]:
+def _groups_of(pieces: Sequence[FragmentPiece], tile_numel: int) -> list[list[list[TileSpan]]]:
     """Pack pieces into tiles. Returns a list of groups: each group is a list of tiles, and each
     tile is a list of spans.
     """
@@ -165,7 +165,7 @@ def bytes_of(tiles: Sequence[Tile], codec: Codec) -> int:
     return sum(tile.file_bytes(codec) for tile in tiles)
 
 
-def _split(piece: Piece, tile_numel: int) -> list[TileSpan]:
+def _split(piece: FragmentPiece, tile_numel: int) -> list[TileSpan]:
     """Split a large piece into nearly equal spans, one per tile. Rows stay whole, unless a single
     row is too large for a tile.
     """

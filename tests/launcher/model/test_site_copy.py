@@ -13,7 +13,8 @@ import torch
 from atoll.common.protocol.model_files import ModelFiles
 from atoll.launcher.model.parameters import NotPublishedError
 from atoll.launcher.model.site_copy import from_site_copy
-from atoll.learner.distributed.division import Box, Division
+from atoll.learner.distributed.boxes import Box, as_saved
+from atoll.learner.distributed.division import Division
 from atoll.learner.distributed.portion_files import portion_of
 from atoll.learner.distributed.saved_shard import SavedShard, ShardDescription, shard_identity
 from atoll.learner.distributed.shard import ModelShard
@@ -45,7 +46,7 @@ def by_columns(shape: tuple[int, ...], rank: int) -> Box:
 def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> list[Path]:
     """Let a process for each of the `versions` install `MODEL`, and see its run end."""
     ranks = range(len(versions))
-    boxes = [{name: sharding(shape, rank) for name, shape in SHAPES.items()} for rank in ranks]
+    boxes = [{name: [sharding(shape, rank)] for name, shape in SHAPES.items()} for rank in ranks]
     division, folders = Division(LAYOUT, boxes), [home / f"ann.{n}.model" for n in ranks]
     files = ModelFiles(dtypes={"tall": "bfloat16"})
     for rank, version in enumerate(versions):
@@ -53,7 +54,7 @@ def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> 
         about = shard_identity("id", division, rank)
         saved = SavedShard(folders[rank], about, shard.values, lambda: 0.25, machine_bytes=0)
         saved.description = ShardDescription(
-            "reef", "id", rank, len(versions), boxes[rank], LAYOUT.to_dict(), files
+            "reef", "id", rank, len(versions), as_saved(boxes[rank]), LAYOUT.to_dict(), files
         )
         for fragment, portions in enumerate(shard.portions):
             flat = gather(LAYOUT, fragment, MODEL)

@@ -15,7 +15,7 @@ from typing import cast
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp import fully_shard
 
 import atoll
 from atoll.learner.errors import JoinError, LearnerOverError
@@ -24,6 +24,7 @@ Refused = tuple[nn.Module, torch.optim.Optimizer | None, str]
 
 
 def model_of(width: int = 8) -> nn.Sequential:
+    torch.manual_seed(0)
     return nn.Sequential(nn.Linear(4, width), nn.Tanh(), nn.Linear(width, 4))
 
 
@@ -57,8 +58,12 @@ def stages(is_first: bool) -> Refused:
     return nn.ModuleDict({"0" if is_first else "2": nn.Linear(4, 4)}), None, "ann"
 
 
-def fsdp1(is_first: bool) -> Refused:
-    return FullyShardedDataParallel(model_of(), device_id=torch.device("cpu")), None, "ann"
+def halves(is_first: bool) -> Refused:
+    """As under Megatron's tensor parallelism: the same names and shapes, but other values."""
+    model = model_of()
+    if not is_first:
+        model[2].reset_parameters()  # type: ignore[operator]
+    return model, None, "ann"
 
 
 def optimizer_from_before(is_first: bool) -> Refused:
@@ -82,7 +87,7 @@ def no_interface(is_first: bool) -> Refused:
 
 
 def reasons() -> Iterator[Callable[[bool], Refused]]:
-    yield from (another_name, no_name, another_width, another_dtype, frozen_in_one, stages, fsdp1)
+    yield from (another_name, no_name, another_width, another_dtype, frozen_in_one, stages, halves)
     yield from (optimizer_from_before, optimizer_of_another, no_invite, no_interface)
 
 

@@ -14,8 +14,12 @@ from torch import Tensor, nn
 
 from atoll.learner.channel import Channel
 from atoll.learner.distributed import setup
+from atoll.learner.distributed.division import Division
+from atoll.learner.distributed.model_access import ModelAccess
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone
+from atoll.learner.distributed.split_model import Piece
+from atoll.learner.distributed.storage import Storage
 from atoll.learner.distributed.tasks import CutOperation, InstallOperation, Operation
 from atoll.learner.distributed.weights import Weights
 from atoll.learner.errors import DriverDiedError, JoinError
@@ -33,19 +37,29 @@ def mixed(device: str = "cpu") -> dict[str, Tensor]:
     return {
         "large": torch.zeros(40, 30, dtype=torch.bfloat16, device=device),
         "kernel": torch.zeros(8, 9, 3, 3, device=device).to(memory_format=torch.channels_last),
+        "packed": torch.zeros(3, 8, 20, device=device)[:, 4:],
         "bias": torch.zeros(7, device=device),
     }
 
 
+def access_to(tensors: Mapping[str, Tensor], layout: Layout) -> ModelAccess:
+    weights = Weights(Piece(name, tensor) for name, tensor in tensors.items())
+    return ModelAccess(Division(layout, [weights.boxes]), weights, Alone())
+
+
 @contextmanager
 def started(
-    tensors: Mapping[str, Tensor] | nn.Module, folder: Path | None = None, run_id: str = "run"
+    tensors: Mapping[str, Tensor] | nn.Module,
+    folder: Path | None = None,
+    run_id: str = "run",
+    backup: Path | None = None,
 ) -> Iterator[Operations]:
     if isinstance(tensors, nn.Module):
         layout, tensors = Layout.from_module(tensors, 1), tensors_of(tensors)
     else:
         layout = replace(Layout.from_tensors(tensors, 1), tile_numel=256)
-    operations = setup.operations_for(Alone(), layout, Weights(tensors), Channel(), run_id, folder)
+    access = access_to(tensors, layout)
+    operations = setup.operations_for(Alone(), access, Channel(), Storage(folder, backup), run_id)
     operations.start()
     try:
         yield operations
@@ -77,7 +91,8 @@ def sent(operations: Operations, cut: CutOperation) -> Tensor:
 
 
 def holding(operations: Operations) -> Tensor:
-    return gather(operations.model.layout, 0, operations.model.tensors).cpu()
+    weights = operations.model.weights
+    return gather(operations.model.layout, 0, dict(weights.named(weights.specs))).cpu()
 
 
 def cut_and_keep(tensors: dict[str, Tensor]) -> None:
@@ -144,40 +159,21 @@ def test_more_jobs_than_rooms_take_turns() -> None:
         assert not any(sent(operations, cut).any() for cut in cuts)
 
 
-def test_too_little_memory_is_said_with_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    tensors = {"w": torch.empty(1, 1).expand(25_000, 10_000)}
-    layout = Layout.from_tensors(tensors, 8)
-    monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**9)
-    with pytest.raises(JoinError, match=r"needs 2\.6 GB for the process there.*1\.0 GB are free"):
-        setup.operations_for(Alone(), layout, Weights(tensors), Channel())
-
+def test_full_gpu_is_said_with_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object, **__: object) -> None:
         raise torch.OutOfMemoryError
 
-    monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**10)
+    tensors = {"w": torch.empty(1, 1).expand(25_000, 10_000)}
+    access = access_to(tensors, Layout.from_tensors(tensors, 8))
     monkeypatch.setattr(torch, "zeros", full)
     with pytest.raises(JoinError, match=r"too full: Atoll needs 2 buffers of 0\.12 GB"):
-        setup.operations_for(Alone(), layout, Weights(tensors), Channel())
+        setup.operations_for(Alone(), access, Channel(), Storage())
 
 
-def test_copy_that_would_crowd_the_disk_is_not_kept(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("in_file", [False, True])
+def test_own_values_survive_a_save_inside_an_evaluation(in_file: bool, tmp_path: Path) -> None:
     tensors = {"w": torch.zeros(1024)}
-    for free_bytes, is_kept in ((3 * 4096, False), (4 * 4096, True)):
-        caplog.clear()
-        monkeypatch.setattr(setup, "free_disk_bytes", lambda _, free=free_bytes: free)
-        with started(tensors, tmp_path / "copy") as operations:
-            at_one_boundary(operations, install(operations, torch.ones(1024)))
-        assert (tmp_path / "copy").exists() == is_kept != bool(caplog.records)
-    monkeypatch.setattr(setup, "free_disk_bytes", lambda _: 0)
-    with started(tensors, tmp_path / "copy") as operations:
-        assert setup.saved_versions(Alone(), operations), "a copy that is there already is used"
-
-
-def test_own_values_survive_a_save_inside_an_evaluation() -> None:
-    tensors = {"w": torch.zeros(1024)}
-    with started(tensors) as operations:
+    with started(tensors, backup=tmp_path if in_file else None) as operations:
         at_one_boundary(operations, install(operations, torch.ones(1024)))
         operations.settle()
         tensors["w"] += 1

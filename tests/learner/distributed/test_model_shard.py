@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import pairwise, product
 from math import prod
+from random import Random
 from unittest import mock
 
 import pytest
@@ -14,7 +15,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from atoll.learner.distributed import shard
-from atoll.learner.distributed.division import Box, Division, Slice
+from atoll.learner.distributed.boxes import Box
+from atoll.learner.distributed.division import Division, Slice
 from atoll.learner.distributed.portion_files import portion_of, put_together
 from atoll.learner.distributed.shard import ModelShard, NotFiniteError
 from atoll.tensors import Layout, TensorSpec, kernels
@@ -52,17 +54,42 @@ def boxes_of(shape: tuple[int, ...], how: str, size: int) -> list[Box]:
     return [found[rank % len(found)] for rank in range(size)]
 
 
-class Island:
-    """The shards of all processes, and a model of one fragment."""
+def random_boxes(shape: tuple[int, ...], dice: Random, size: int) -> list[list[Box]]:
+    """Each process's parts of a tensor. A process may have several, or none. Some are flat ranges
+    of a block, and some have copies.
+    """
+    by_rank: list[list[Box]] = [[] for _ in range(size)]
+    edges = [sorted({0, n, *dice.choices(range(n), k=dice.randint(0, 2))}) for n in shape]
+    for block in product(*map(pairwise, edges)):
+        start, own_shape = tuple(at for at, _ in block), tuple(to - at for at, to in block)
+        for flat in pairwise(sorted({0, prod(own_shape), dice.randint(0, prod(own_shape))})):
+            for own in dice.sample(by_rank, dice.choice([1, dice.randint(1, size)])):
+                own.append(Box(shape, start, own_shape, flat))
+    return by_rank
 
-    def __init__(self, hows: list[str], size: int, dtype: torch.dtype, use: Kernels = kernels):
+
+class Island:
+    """The shards of all processes, and a model of one fragment. `hows` says how to shard each
+    tensor, or is a seed for random pieces.
+    """
+
+    def __init__(
+        self, hows: list[str] | int, size: int, dtype: torch.dtype, use: Kernels = kernels
+    ):
         specs = [TensorSpec(f"t{n}", shape, "matrix") for n, shape in enumerate(SHAPES)]
         specs.append(TensorSpec("variance", (9,), "vector", is_buffer=True))
         self.layout = replace(Layout.from_specs(specs, 1), tile_numel=2048)
         self.tiles, self.dice = self.layout.tiles[0], torch.Generator().manual_seed(0)
-        parts = {e.name: boxes_of(e.shape, how, size) for e, how in zip(specs, hows, strict=True)}
-        self.boxes = [{name: each[rank] for name, each in parts.items()} for rank in range(size)]
-        division = Division(self.layout, self.boxes)
+        if isinstance(hows, int):
+            dice = Random(hows)
+            parts = {spec.name: random_boxes(spec.shape, dice, size) for spec in specs}
+        else:
+            parts = {
+                spec.name: [[box] for box in boxes_of(spec.shape, how, size)]
+                for spec, how in zip(specs, hows, strict=True)
+            }
+        boxes = [{name: each[rank] for name, each in parts.items()} for rank in range(size)]
+        division = Division(self.layout, boxes)
         dtypes = {each.name: dtype for each in specs}
         with mock.patch.object(shard, "WINDOW_NUMEL", 768):
             self.shards = [ModelShard(division.portions(rank), dtypes, use) for rank in range(size)]
@@ -80,9 +107,10 @@ class Island:
         scatter_(self.layout, 0, self.theta + self.noise(0.05), self.model)
 
     def positions(self, each: Slice) -> Tensor:
-        box = self.boxes[each.owner][each.name]
+        box, first = each.box, each.box.flat[0] if each.box.flat else 0
         cuts = tuple(slice(at, at + size) for at, size in zip(box.start, box.shape, strict=True))
-        return torch.arange(prod(box.whole)).view(box.whole)[cuts].flatten()[each.start : each.stop]
+        in_block = torch.arange(prod(box.whole)).view(box.whole)[cuts].flatten()
+        return in_block[first + each.start : first + each.stop]
 
     def copies(self) -> dict[Slice, Tensor]:
         return {each: self.model[each.name].view(-1)[self.positions(each)] for each in self.slices}
@@ -129,6 +157,25 @@ def test_any_sharding_follows_the_formulas_exactly(
     hows: list[str], size: int, codec: Codec, dtype: torch.dtype
 ) -> None:
     follow_the_formulas(Island(hows, size, dtype), codec, dtype)
+
+
+@pytest.mark.slow
+@settings(max_examples=100, deadline=None)
+@given(
+    seed=st.integers(0, 10**6),
+    size=st.integers(1, 4),
+    codec=st.sampled_from(CODECS),
+    dtype=st.sampled_from([torch.float32, torch.bfloat16]),
+)
+def test_any_pieces_follow_the_formulas_exactly(
+    seed: int, size: int, codec: Codec, dtype: torch.dtype
+) -> None:
+    follow_the_formulas(Island(seed, size, dtype), codec, dtype)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_pieces_of_one_process_may_share_a_block(size: int) -> None:
+    follow_the_formulas(Island(0, size, torch.float32), "int4", torch.float32)
 
 
 @pytest.mark.slow
@@ -184,7 +231,7 @@ def follow_the_formulas(island: Island, codec: Codec, dtype: torch.dtype) -> Non
 @pytest.mark.parametrize("size", [2, 8])
 def test_replicas_get_equal_parts(size: int) -> None:
     layout = Layout.from_specs([TensorSpec(f"t{n}", (999, 333), "matrix") for n in range(7)], 2)
-    boxes = {each.name: boxes_of(each.shape, "replicated", 1)[0] for each in layout.tensors}
+    boxes = {each.name: boxes_of(each.shape, "replicated", 1) for each in layout.tensors}
     division = Division(layout, [boxes] * size)
     for rank in range(size):
         num_values = sum(each.size for portions in division.portions(rank) for each in portions)
@@ -193,12 +240,26 @@ def test_replicas_get_equal_parts(size: int) -> None:
 
 def test_columns_in_whole_blocks_need_no_unencoded_values() -> None:
     layout = Layout.from_specs([TensorSpec("w", (64, 1024), "matrix")], 1)
-    division = Division(layout, [{"w": each} for each in boxes_of((64, 1024), "columns", 4)])
+    division = Division(layout, [{"w": [each]} for each in boxes_of((64, 1024), "columns", 4)])
     ((portion,),) = division.portions(1)
     assert (portion.size, len(portion.shared)) == (64 * 256, 0)
 
 
 def test_shards_that_leave_something_out_are_refused() -> None:
     layout = Layout.from_specs([TensorSpec("w", (8, 8), "matrix")], 1)
-    with pytest.raises(ValueError, match=r"shards don't add up to w \(shape \[8, 8\]\)"):
-        Division(layout, [{"w": each} for each in boxes_of((8, 8), "rows", 4)[1:]])
+    with pytest.raises(ValueError, match=r"pieces of w \(shape \[8, 8\]\) have 48 of its 64"):
+        Division(layout, [{"w": [each]} for each in boxes_of((8, 8), "rows", 4)[1:]])
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        Box((8, 8), (3, 0), (4, 8)),
+        Box((8, 8), (0, 4), (8, 4)),
+        Box((8, 8), (0, 0), (8, 8), flat=(31, 63)),
+    ],
+)
+def test_overlap_does_not_hide_a_gap(other: Box) -> None:
+    layout = Layout.from_specs([TensorSpec("w", (8, 8), "matrix")], 1)
+    with pytest.raises(ValueError, match="overlap"):
+        Division(layout, [{"w": [Box((8, 8), (0, 0), (4, 8))]}, {"w": [other]}])

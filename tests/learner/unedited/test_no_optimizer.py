@@ -22,6 +22,17 @@ for step in range(300):
         weight.grad = None
     print("update", step)
 """
+MASTER_WEIGHTS = """
+masters = [weight.detach().clone() for weight in model.parameters()]
+of_masters = torch.optim.SGD(masters, 0.01)
+for step in range(300):
+    model(rows[:16]).square().mean().backward()
+    for master, weight in zip(masters, model.parameters()):
+        master.grad, weight.grad = weight.grad, None
+    of_masters.step()
+    for master, weight in zip(masters, model.parameters()):
+        weight.data.copy_(master)
+"""
 GRADIENTS = """
 for batch in loader:
     model(batch).square().mean().backward()
@@ -54,6 +65,11 @@ def test_updates_by_hand_are_stopped_early_unless_the_user_says_otherwise(
     assert "without a torch optimizer" in said and "--wait-for-optimizer" in said
     assert "update 19" in said and "update 20" not in said
     assert command("up", "--wait-for-optimizer", *site) == 0
+
+
+def test_optimizer_of_copies_does_not_let_a_site_train_alone(run: Run) -> None:
+    script = run.begin("--steps", 30).script(LOOP.replace("# before", MASTER_WEIGHTS))
+    run.site("ann", "--", *script).exits_with(2)
 
 
 @pytest.mark.parametrize(

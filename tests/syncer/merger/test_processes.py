@@ -159,7 +159,7 @@ def test_pool_is_not_closed_while_another_thread_still_ends_its_mergers(
     monkeypatch.setattr(MergerProcess, "close", close_slowly)
     monkeypatch.setattr(pool, "num_processes", lambda *_: 2)
     options = PoolOptions(
-        FolderBlobs(tmp_path), str(tmp_path), None, "int4", 2, None, False, None, print
+        FolderBlobs(tmp_path), str(tmp_path), None, "int4", 2, 2, 0, None, False, None, print
     )
     mergers = MergerPool(layout_of(rows=128, tile_numel=256), options)
     killed, other = (cast(MergerProcess, merger).process for merger in mergers.mergers)

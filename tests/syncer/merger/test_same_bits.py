@@ -42,7 +42,7 @@ TILES = LAYOUT.tiles[0]
 def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[object]:
     """All that the syncer and the learners get from version 0, three merges and a snapshot."""
     blobs, dice = FolderBlobs(root), torch.Generator().manual_seed(0)
-    options = PoolOptions(blobs, "", None, "int4", 2, None, False, None, print)
+    options = PoolOptions(blobs, "", None, "int4", 2, 2, 0, None, False, None, print)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(pool, "num_processes", lambda *_: num_mergers)
         patch.setattr(pool, "MIN_THREADS", num_threads)

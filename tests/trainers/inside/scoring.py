@@ -6,6 +6,7 @@ trainer's library, and returns a loss for every held-out row.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import sys
 from collections.abc import Callable, Iterable
@@ -34,6 +35,15 @@ def main(losses_of: Callable[[Path | None], Tensor]) -> None:
         with torch.no_grad():
             losses[path] = losses_of(None if path == UNTRAINED else Path(path)).tolist()
     Path(result).write_text(json.dumps(losses))
+
+
+def note_weights(model: nn.Module) -> None:
+    """Append a digest of a loaded model's parameters to weights.txt."""
+    digest = hashlib.sha256(
+        b"".join(each.detach().numpy().tobytes() for each in model.parameters())
+    )
+    with Path("weights.txt").open("a") as file:
+        print(digest.hexdigest(), file=file)
 
 
 def held_out_texts() -> list[dict[str, str]]:

@@ -23,7 +23,8 @@ from torch import Tensor
 
 from atoll.common.protocol.sanitize import model_files_in
 from atoll.launcher.model.parameters import LazyTensors, NotPublishedError, Parameters
-from atoll.learner.distributed.division import Box, Division
+from atoll.learner.distributed.boxes import Box, from_saved
+from atoll.learner.distributed.division import Division
 from atoll.learner.distributed.saved_shard import (
     DESCRIPTION_FILE,
     READ_ERRORS,
@@ -52,7 +53,7 @@ class _StoredSlice(NamedTuple):
     mask: Tensor | None
     """Which of those values are the slice's. None if all of them are."""
     box: Box
-    """The rectangular part of the tensor that the process held, such as some of its rows."""
+    """The part of the tensor that the process held, such as some of its rows."""
     in_box: range
     """The slice's indices in the flattened `box`."""
 
@@ -67,7 +68,7 @@ def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = Fal
         shards = _newest_shards(folders, run_id)
         first = shards[0].description
         layout = Layout.from_dict(first.layout)
-        division = Division(layout, [shard.description.boxes for shard in shards])
+        division = Division(layout, [from_saved(shard.description.boxes) for shard in shards])
         folders_by_rank = [shard.folder for shard in shards]
         versions = _verified_versions(folders_by_rank, division, first.run_id)
         slices = _locate_slices(folders_by_rank, division)
@@ -139,7 +140,7 @@ def _locate_slices(folders: Sequence[Path], division: Division) -> dict[str, lis
                         file=fragment_file(folder, fragment),
                         in_file=range(start, start + placed.numel),
                         mask=placed.mask,
-                        box=division.boxes[rank][name],
+                        box=placed.slice.box,
                         in_box=range(placed.slice.start, placed.slice.stop),
                     )
                     slices[name].append(stored)

@@ -29,7 +29,7 @@ from atoll.learner.dataloader.loaders import data_of
 from atoll.learner.errors import JoinError, TrainingOver, short_traceback
 from atoll.learner.learner import Learner
 from atoll.learner.runtime import LearnerRuntime
-from atoll.learner.site_options import SiteOptions
+from atoll.learner.site_options import SiteOptions, with_same_data
 
 SCRIPT_EXITS = (
     "the run is over, so the script exits here. To run the code after the loop too, use "
@@ -80,7 +80,7 @@ def attach(
 
     If the model doesn't return its loss, report it with `learner.show(loss=loss)`.
     """
-    site = _AttachedSite(invite, name, options)
+    site = _AttachedSite(invite, name, with_same_data(options or SiteOptions(), [model]))
     data = Data() if loader is None else data_of(loader)
     job = Job(data, accumulation=accumulation, steps=steps, epochs=epochs, training=training)
     has_job = job != Job()  # if the caller has described nothing, there is nothing to divide

@@ -6,14 +6,12 @@ import math
 import os
 from dataclasses import replace
 
-import torch.distributed as dist
-
 from atoll.common.protocol import site
 from atoll.core.job import Job
 from atoll.learner.errors import JoinError
 from atoll.learner.join import count_processes
 from atoll.learner.run_terms import RunTerms
-from atoll.learner.site_options import SiteOptions
+from atoll.learner.site_options import SiteOptions, same_data_ranks
 
 NO_CLIPPING = 1e18
 """A gradient-clipping limit this high means that clipping is off."""
@@ -32,8 +30,7 @@ def check_job(job: Job) -> None:
 def completed_job(job: Job, terms: RunTerms, options: SiteOptions) -> Job:
     """Return `job` with Atoll's defaults, and with the run's `[job] training` if that is set."""
     # Processes that get the same samples, as in tensor parallelism, count as one replica.
-    same_data = options.same_data
-    processes_per_replica = 1 if same_data is None else dist.get_world_size(same_data)
+    processes_per_replica = len(same_data_ranks(options) or [0])
     return replace(
         job,
         data=replace(job.data, source=job.data.source or os.environ.get(site.DATA_SOURCE, "")),

@@ -51,6 +51,7 @@ from atoll.learner.dataloader.loaders import inner_loader
 from atoll.learner.dataloader.site_streams import SiteStreams
 from atoll.learner.dataloader.sources import is_stream
 from atoll.learner.device_scalars import Scalar
+from atoll.learner.distributed.split_model import SplitModel
 from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.join import count_processes, join_with, terms_of
 from atoll.learner.learner import Learner
@@ -162,7 +163,7 @@ class Site:
     @short_traceback
     def join(
         self,
-        model: nn.Module | None,
+        model: nn.Module | SplitModel | None,
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
         steps_done: int = 0,
@@ -226,12 +227,14 @@ class Site:
         else:
             self._dealer.set_main_loader(loader)
 
-    def share_batches(self, batches: Iterable[Any]) -> Iterator[Any]:
+    def share_batches(self, batches: Iterable[Any], items_per_batch: int = 1) -> Iterator[Any]:
         """Return this site's part of a stream of batches. Use this instead of `share` if the stream
         isn't a `DataLoader`. If the trainer has loaded a checkpoint, it has to restore the stream's
-        position itself.
+        position itself. In a pipeline, one batch of the job may be `items_per_batch` micro-batches.
         """
-        return self._streams.share_batches(batches, is_later_epoch=self._num_steps > 0)
+        return self._streams.share_batches(
+            batches, items_per_batch, is_later_epoch=self._num_steps > 0
+        )
 
     def watch(self, model: nn.Module) -> None:
         """Count the tokens that go into this module, and take the loss from its output if it has

@@ -65,9 +65,11 @@ class SiteStreams:
         seat = self._add_seat(batch_samples, num_prefetched(loader), is_later_epoch)
         divide_stream(loader, seat, self._learner.incarnation)
 
-    def share_batches(self, batches: Iterable[Any], is_later_epoch: bool) -> Iterator[Any]:
+    def share_batches(
+        self, batches: Iterable[Any], items_per_batch: int, is_later_epoch: bool
+    ) -> Iterator[Any]:
         """Return this site's part of a stream of whole batches."""
-        seat = self._add_seat(batch_samples=1, prefetched_batches=0, is_later_epoch=is_later_epoch)
+        seat = self._add_seat(items_per_batch, prefetched_batches=0, is_later_epoch=is_later_epoch)
         if self._job.steps_done:  # the trainer has restored the position from its checkpoint
             seat.cancel_skip()
         return seat.samples_of(batches)

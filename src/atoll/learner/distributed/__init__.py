@@ -16,8 +16,9 @@ first process (rank 0) talks to the syncer, and it only forwards encoded bytes.
                                                   add the buffer            training thread
                                                   update the shard          background
 
-Start with `operations.py`, which runs these stages in the right threads. `division.py` decides who
-owns which values, `shard.py` does the arithmetic, and `model_access.py` the work at a boundary.
+Start with `operations.py`, which runs these stages in the right threads. Each process lists its
+pieces of the tensors (`split_model.py`), and `division.py` decides who owns which values.
+`shard.py` does the arithmetic, and `model_access.py` the work at a boundary.
 `together.py` makes all processes do an operation at the same boundary. A learner with one process
 uses the same code, with `one_process.py` in place of `together.py`.
 """

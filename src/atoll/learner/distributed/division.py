@@ -1,10 +1,9 @@
 """Decides which process of a learner owns which values of the model. Each has exactly one owner.
 
-A `Box` is the part of a tensor that a process has: some rows under FSDP, some columns under tensor
-parallelism, both on a 2-D mesh, or a range of the flattened tensor under ZeRO. Processes that have
-the same box, as under DDP, form a `Team` and split its ownership evenly. An owner handles its
-values in a *cut* (copying weights for an upload) and in an *install* (applying merged weights).
-After an install, each owner broadcasts its values to its team.
+A `Box` is a part of a tensor that a process has (`boxes.py`). Processes that have the same box, as
+under DDP, form a `Team` and split its ownership evenly. An owner handles its values in a *cut*
+(copying weights for an upload) and in an *install* (applying merged weights). After an install,
+each owner broadcasts its values to its team.
 
 A fragment of the model is transferred in *tiles*, each of which holds *spans* of one or more
 tensors (`tensors/tiles.py`). A `Slice` is what one process owns of a span. The codecs work on
@@ -17,92 +16,25 @@ which it owns anything. With 600 values of one tensor, which FSDP shards over tw
 
 Both processes receive block 1 for an install. For a cut, both send their values of that block
 unencoded, and the first process encodes it. So the uploaded bytes don't depend on how a site shards
-its model.
+its model. If a process has two boxes with values in one block, its portion has that block twice.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from math import prod
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from atoll.core.arithmetic import ceil_div, round_up
+from atoll.learner.distributed.boxes import Box, Boxes, Team, as_saved, teams_of
 from atoll.learner.distributed.devices import HOST
 from atoll.tensors.layout import Layout
-from atoll.tensors.shards import is_sharded
 from atoll.tensors.tiles import ALIGN, Tile, TileSpan
-
-Index = TypeVar("Index", int, Tensor)
-Team = tuple[int, ...]
-"""The ranks of the processes that have the same box."""
-
-
-@dataclass(frozen=True, slots=True)
-class Box:
-    """A process's rectangular part of a tensor."""
-
-    whole: tuple[int, ...]
-    """The shape of the whole tensor."""
-    start: tuple[int, ...]
-    """The index in the whole tensor at which the box begins, in each dimension."""
-    shape: tuple[int, ...]
-
-    @classmethod
-    def of(cls, tensor: Tensor) -> Box:
-        """The part of a DTensor that this process has, or all of a plain tensor."""
-        whole = tuple(tensor.shape)
-        if not is_sharded(tensor):
-            return cls(whole, (0,) * len(whole), whole)
-        placements, mesh = tensor.placements, tensor.device_mesh  # type: ignore[attr-defined]
-        if any(placement.is_partial() for placement in placements):
-            raise ValueError("parameters that are sums over processes (Partial) can't be merged")
-        from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-
-        shape, start = compute_local_shape_and_global_offset(whole, mesh, placements)
-        return cls(whole, tuple(start) or (0,) * len(whole), tuple(shape))
-
-    @property
-    def numel(self) -> int:
-        return prod(self.shape)
-
-    def num_before(self, position: int) -> int:
-        """How many of the box's values come before this position in the flattened whole tensor.
-
-        If the box is columns 2 and 3 of a 3 x 4 matrix, its positions are 2, 3, 6, 7, 10 and 11. So
-        3 of its values come before position 7.
-        """
-        if position >= prod(self.whole):
-            return self.numel
-        count = 0
-        for dim, (start, size) in enumerate(zip(self.start, self.shape, strict=True)):
-            index, position = divmod(position, prod(self.whole[dim + 1 :]))
-            # Count the box's whole rows (in this dimension) before the position's row. Only if that
-            # row is in the box too, go on to count inside it.
-            count += min(max(index - start, 0), size) * prod(self.shape[dim + 1 :])
-            if not start <= index < start + size:
-                break
-        return count
-
-    def position(self, in_box: Index) -> Index:
-        """Convert an index in the flattened box to an index in the flattened whole tensor. In the
-        example of `num_before`, index 3 becomes position 7.
-        """
-        in_whole = in_box * 0  # an int or a tensor, like `in_box`
-        for dim in reversed(range(len(self.shape))):
-            index = in_box % self.shape[dim] + self.start[dim]
-            in_whole = in_whole + index * prod(self.whole[dim + 1 :])
-            in_box = in_box // self.shape[dim]
-        return in_whole
-
-
-Boxes = Mapping[str, Box]
-"""One process's box of each tensor, by the tensor's name."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -110,6 +42,7 @@ class Slice:
     """Values `start` to `stop` of a flattened box. They lie in one span, and have one owner."""
 
     span: TileSpan
+    box: Box
     start: int
     stop: int
     owner: int
@@ -157,6 +90,11 @@ class Portion:
     shared: Tensor = field(default_factory=lambda: torch.empty(0, dtype=torch.int64, device=HOST))
     """The indices, within the portion, of the blocks that other processes may own values in too."""
 
+    @property
+    def is_whole_tile(self) -> bool:
+        """Whether the portion has each of the tile's blocks once, and in order."""
+        return isinstance(self.blocks, slice) and self.size == self.tile.size
+
 
 class _SliceBlocks(NamedTuple):
     """The blocks of a tile in which one slice has values."""
@@ -178,7 +116,7 @@ class Division:
 
     def __init__(self, layout: Layout, boxes: Sequence[Boxes]):
         self.layout, self.boxes = layout, boxes
-        teams = {spec.name: _teams(spec.name, spec.shape, boxes) for spec in layout.tensors}
+        teams = teams_of(layout.tensors, boxes)
         self.teams = sorted({team for by_box in teams.values() for team in by_box.values()})
         """The distinct teams of all tensors."""
         self.slices = [self._assign_owners(tiles, teams) for tiles in layout.tiles]
@@ -201,17 +139,18 @@ class Division:
                 first = span.in_tensor.start
                 for box, team in teams[span.piece.name].items():
                     start, stop = box.num_before(first), box.num_before(first + span.numel)
-                    team_ranges.append((tile.number, span, start, stop, team))
+                    team_ranges.append((tile.number, span, box, start, stop, team))
                     team_numels[team] += stop - start
         # Assign the ranges in order. Split a range where a member's share is full.
         by_tile: list[list[Slice]] = [[] for _ in tiles]
         num_assigned = Counter[Team]()
-        for tile_number, span, start, stop, team in team_ranges:
+        for tile_number, span, box, start, stop, team in team_ranges:
             share = ceil_div(team_numels[team], len(team))
             while start < stop:
                 member, num_owned = divmod(num_assigned[team], share)
                 numel = min(stop - start, round_up(share - num_owned, ALIGN))
-                by_tile[tile_number].append(Slice(span, start, start + numel, team[member], team))
+                owned = Slice(span, box, start, start + numel, team[member], team)
+                by_tile[tile_number].append(owned)
                 start += numel
                 num_assigned[team] += numel
         return by_tile
@@ -233,8 +172,8 @@ class Division:
         if owns_all and len(slices) == len(tile.spans):  # as with a single process
             whole = [Placed(part, at=part.span.in_tile.start, numel=part.numel) for part in slices]
             return Portion(tile, slice(0, tile.size // ALIGN), tile.size, whole)
-        # Put each slice's blocks after those of the previous slice. Spans are padded to whole
-        # blocks, so slices of different spans never have a block in common.
+        # Put each slice's blocks after those of the previous slice. Two slices of one span may have
+        # a block in common, or be out of order.
         located = [self._blocks_of(part) for part in slices]
         placed = []
         size = 0
@@ -245,15 +184,15 @@ class Division:
         blocks = torch.cat([where.blocks for where in located])
         counts = torch.cat([where.counts for where in located])
         shared = (counts < ALIGN).nonzero().flatten()  # the blocks that a slice doesn't fill
-        first, last = int(blocks[0]), int(blocks[-1])
-        is_range = last - first + 1 == len(blocks)  # then indexing needs no copy
-        return Portion(tile, slice(first, last + 1) if is_range else blocks, size, placed, shared)
+        if (blocks.diff() == 1).all():  # with a range, indexing needs no copy
+            return Portion(tile, slice(int(blocks[0]), int(blocks[-1]) + 1), size, placed, shared)
+        return Portion(tile, blocks, size, placed, shared)
 
     def _blocks_of(self, part: Slice) -> _SliceBlocks:
         """Locate a slice in its tile. The last of the three cases would work for every slice. The
         first two avoid its mask, which has an item for each value.
         """
-        box, span = self.boxes[part.owner][part.name], part.span
+        box, span = part.box, part.span
         # Adding this converts an index in the flattened tensor to an index in the tile.
         to_tile = span.in_tile.start - span.in_tensor.start
         first, last = (box.position(index) + to_tile for index in (part.start, part.stop - 1))
@@ -281,23 +220,11 @@ class Division:
 
     def fingerprint(self, rank: int) -> str:
         """A hash of the model's layout and of this process's part in its division."""
-        text = repr((self.layout.fingerprint(), len(self.boxes), self.teams, self.boxes[rank]))
+        own = self.boxes[rank]
+        text = repr((self.layout.fingerprint(), len(self.boxes), self.teams, as_saved(own)))
+        text += "".join(str(box.flat) for boxes in own.values() for box in boxes if box.flat)
         return hashlib.sha256(text.encode()).hexdigest()
 
     def of_fragment(self, fragment: int) -> Iterator[Slice]:
         """The slices of all processes in one fragment."""
         return (part for slices in self.slices[fragment] for part in slices)
-
-
-def _teams(name: str, shape: Sequence[int], boxes: Sequence[Boxes]) -> dict[Box, Team]:
-    """The distinct boxes of a tensor, each with the ranks that have it."""
-    found = defaultdict[Box, Team](tuple)
-    for rank, of_rank in enumerate(boxes):
-        if of_rank[name].numel:
-            found[of_rank[name]] += (rank,)
-    if sum(box.numel for box in found) != prod(shape):
-        raise ValueError(
-            f"the processes' shards don't add up to {name} (shape {list(shape)}): "
-            "pass the same model in every process, sharded over all of them or replicated"
-        )
-    return found

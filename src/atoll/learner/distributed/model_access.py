@@ -25,8 +25,9 @@ from typing import NamedTuple
 import torch
 from torch import Event, Tensor
 
+from atoll.core.arithmetic import ceil_div
 from atoll.learner.distributed.buffer_pool import BufferPool, FragmentBuffer
-from atoll.learner.distributed.devices import on_stream, side_stream, training_stream
+from atoll.learner.distributed.devices import HOST, on_stream, side_stream, training_stream
 from atoll.learner.distributed.division import Division, Slice
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.weights import Weights
@@ -46,8 +47,8 @@ class ModelAccess:
 
     def __init__(self, division: Division, weights: Weights, ranks: Ranks | Alone):
         self.layout, self.division = division.layout, division
-        self.tensors = weights
-        """This process's shard of each tensor, by name."""
+        self.weights = weights
+        """This process's pieces of the tensors."""
         self._ranks = ranks
         fragments = range(division.layout.num_fragments)
         self._held_slices = [
@@ -59,17 +60,19 @@ class ModelAccess:
             [slice_ for slice_ in held if slice_.owner == ranks.rank] for held in self._held_slices
         ]
         """For each fragment, the slices that this process owns."""
+        self.portions = division.portions(ranks.rank)
+        """For each fragment, the blocks of its tiles in which this process owns values."""
         numels = Counter[torch.device]()
-        for tensor in weights.values():
+        for tensor in weights.tensors():
             numels[tensor.device] += tensor.numel()
-        self.device = numels.most_common(1)[0][0]
+        self.device = max(numels, key=numels.__getitem__, default=HOST)
         """The device that has most of the model."""
         sides = {device: side_stream(device) for device in numels}
         self._side_streams = {device: side for device, side in sides.items() if side is not None}
         """For each GPU, a side stream, whose copies overlap with training."""
         self.side_stream = self._side_streams.get(self.device)
         """The stream on which other threads use the buffers; None without a GPU."""
-        self.dtypes = {name: tensor.dtype for name, tensor in weights.items()}
+        self.dtypes = weights.dtypes
         self.num_held = numels.total()
         """How many of the model's values this process has, including replicas."""
         self.pool = BufferPool(self.slices, self.dtypes, self.num_held)
@@ -138,12 +141,11 @@ class ModelAccess:
 
     def _copy_out(self, slice_: Slice, target: Tensor, may_overlap: bool) -> None:
         """Copy a slice to `target`. With `may_overlap`, use the side stream if possible."""
-        tensor = self._tensor(slice_.name)
-        source = tensor.reshape(-1)[slice_.start : slice_.stop]
+        tensor, source = self.weights.tensor(slice_.name, slice_.box), self.read(slice_)
         side = self._side_streams.get(tensor.device)
         if side is None:  # not on a GPU
             target.copy_(source)
-        elif may_overlap and tensor.is_contiguous():  # otherwise `reshape` may have queued a copy
+        elif may_overlap and tensor.is_contiguous():  # otherwise `read` may have queued a copy
             with on_stream(side):
                 target.copy_(source, non_blocking=True)
             source.record_stream(side)  # in case the model is moved meanwhile
@@ -155,30 +157,26 @@ class ModelAccess:
         """Write the slices that this process owns, and broadcast replicated slices from their
         owners. With `adds`, `values` are added to the parameters. Statistics are always replaced.
         """
-        tensors = {slice_.name: self._tensor(slice_.name) for slice_ in self._held_slices[fragment]}
-        flats = {name: tensor.reshape(-1) for name, tensor in tensors.items()}
+        held = self._held_slices[fragment]
+        keys = {(slice_.name, slice_.box) for slice_ in held}
+        tensors = {key: self.weights.tensor(*key) for key in keys}
+        flats = {key: tensor.reshape(-1) for key, tensor in tensors.items()}
+
+        def view_of(slice_: Slice) -> Tensor:
+            return flats[slice_.name, slice_.box][slice_.start : slice_.stop]
+
         for slice_, value in values:
-            target = flats[slice_.name][slice_.start : slice_.stop]
+            target = view_of(slice_)
             if adds and not slice_.is_statistic:
                 target.add_(value.to(target.device))
             else:
                 target.copy_(value)
-        for slice_ in self._held_slices[fragment]:
+        for slice_ in held:
             if len(slice_.team) > 1:
-                self._ranks.broadcast(
-                    flats[slice_.name][slice_.start : slice_.stop], slice_.owner, slice_.team
-                )
-        for name, tensor in tensors.items():
+                self._ranks.broadcast(view_of(slice_), slice_.owner, slice_.team)
+        for key, tensor in tensors.items():
             if not tensor.is_contiguous():  # then `reshape` may have made a copy
-                tensor.copy_(flats[name].view(tensor.shape))
-
-    def _tensor(self, name: str) -> Tensor:
-        """This process's part of a tensor. Raises ValueError if its size has changed."""
-        tensor = self.tensors[name]
-        numel = self.division.boxes[self._ranks.rank][name].numel  # a box is a shard's extent
-        if tensor.numel() != numel:
-            raise ValueError(f"{name} has {tensor.numel()} values, but had {numel} when it joined")
-        return tensor.detach()
+                tensor.copy_(flats[key].view(tensor.shape))
 
     def names_in(self, fragments: Iterable[int]) -> list[str]:
         """The names of the tensors that have values in these fragments."""
@@ -188,7 +186,7 @@ class ModelAccess:
 
     def _update_forward_copies(self, fragments: Iterable[int]) -> None:
         """Update the copies that the forward pass uses, such as FSDP's gathered parameters."""
-        self.tensors.update_model(self.names_in(fragments), self.division.boxes)
+        self.weights.update_model(self.names_in(fragments))
 
     @torch.no_grad()
     def overwrite(self, values_of: Callable[[int], Iterable[tuple[Slice, Tensor]]]) -> None:
@@ -201,4 +199,11 @@ class ModelAccess:
 
     def read(self, slice_: Slice) -> Tensor:
         """The model's current values of a slice, flattened."""
-        return self._tensor(slice_.name).reshape(-1)[slice_.start : slice_.stop]
+        tensor = self.weights.tensor(slice_.name, slice_.box)
+        if tensor.is_contiguous():
+            return tensor.view(-1)[slice_.start : slice_.stop]
+        # `reshape` may copy, so leave out the rows that the slice doesn't need.
+        row_numel = tensor.numel() // len(tensor)
+        first_row, start = divmod(slice_.start, row_numel)
+        rows = tensor[first_row : ceil_div(slice_.stop, row_numel)]
+        return rows.reshape(-1)[start : start + slice_.numel]

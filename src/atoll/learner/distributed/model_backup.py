@@ -2,7 +2,7 @@
 
 Meanwhile the model's own values are kept in a backup. That is in host memory, because the device
 may have no room for a second copy. It is allocated while joining, so that a site doesn't run out of
-memory at its first evaluation.
+memory at its first evaluation. If memory is short, the backup is a temporary file (`storage.py`).
 
 Each process backs up the *slices* (ranges of tensors) that it owns. All of a site's processes have
 to swap together, because writing to the model runs collectives.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -21,14 +22,16 @@ from atoll.learner.distributed.division import Slice
 from atoll.learner.distributed.model_access import ModelAccess
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.shard import ModelShard, Staging
-from atoll.tensors.raw_bytes import private_floats
+from atoll.tensors.raw_bytes import bytes_in_file, private_floats
 
 
 class ModelBackup:
     """The memory in which `use_published` keeps this process's own values."""
 
-    def __init__(self, model: ModelAccess, ranks: Ranks | Alone):
+    def __init__(self, model: ModelAccess, ranks: Ranks | Alone, folder: Path | None):
         self._model, self._ranks = model, ranks
+        self._folder = folder
+        """Where to put the backup's file. None keeps it in memory."""
         self._backup: list[Staging] = []
         """For each fragment, a tensor for each slice. Empty unless it is allocated."""
         self._num_open_blocks = 0
@@ -39,8 +42,10 @@ class ModelBackup:
         """Allocate the backup."""
         pool, backup = self._model.pool, []
         for fragment, num_bytes in enumerate(pool.own_bytes):
-            # Four bytes per float. The pool aligns the slices, so the size is divisible by that.
-            raw = private_floats(num_bytes // 4).zero_().view(torch.uint8)
+            if self._folder is not None:
+                raw = bytes_in_file(num_bytes, self._folder)
+            else:  # the pool aligns the slices, so the size is divisible by a float's four bytes
+                raw = private_floats(num_bytes // 4).zero_().view(torch.uint8)
             backup.append(pool.staging(FragmentBuffer(raw, is_for_installs=False), fragment))
         self._backup = backup
 

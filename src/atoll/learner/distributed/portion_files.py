@@ -32,7 +32,7 @@ class Encoded(NamedTuple):
 
 def portion_of(file: TileFile, portion: Portion) -> TileFile:
     """Extract a portion's blocks from the file of a whole tile."""
-    if portion.size == file.size:
+    if portion.is_whole_tile:
         return file
     found = TileFile.empty(file.codec, portion.size)
     for target, source in zip(by_block(found), by_block(file), strict=True):
@@ -43,7 +43,7 @@ def portion_of(file: TileFile, portion: Portion) -> TileFile:
 def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> TileFile:
     """Assemble a tile's file from the encoded portions of all its owners."""
     files = [encoded.file for _, encoded in portions]
-    if len(files) == 1:
+    if len(files) == 1 and portions[0][0].is_whole_tile:
         return files[0]
     # In a lossless copy, one process may have only bf16 tensors, and another also fp32 ones.
     is_mixed = any(file.codec != files[0].codec for file in files)

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 TEXT_BYTES = 400
 """The room for `RankStatus.text`."""
-PROGRESS_BYTES = 4000
-"""The room for `RankStatus.progress`: enough for its longest possible JSON."""
+JSON_BYTES = 4000
+"""The room for `RankStatus.json`: enough for the longest possible progress or metrics."""
 RUNNING, ENDED, FAILED, CRASHED = range(4)
 """The values of `RankStatus.end`. `FAILED` means that the driver stopped with an error, such as a
 refusal, and `CRASHED` that one of Atoll's threads has raised.
@@ -23,8 +23,8 @@ refusal, and `CRASHED` that one of Atoll's threads has raised.
 class RankStatus(NamedTuple):
     """What each process tells the others at a boundary (between two steps).
 
-    The fields from `stop` on are only read from the first process, except that any process may
-    report a crashed thread in `end` and `text`.
+    The fields from `stop` on are only read from the first process, except for `json`, and that any
+    process may report a crashed thread in `end` and `text`.
     """
 
     num_ready: int = 0
@@ -45,8 +45,8 @@ class RankStatus(NamedTuple):
     """The first process's monotonic clock."""
     incarnation: int = 0
     """A number that increases whenever the learner rejoins."""
-    progress: bytes = b""
-    """A `RunProgress` as JSON."""
+    json: bytes = b""
+    """From the first process: the `RunProgress`. From any other: its metrics, if it has a loss."""
     end: int = 0
     """Whether and how the learner has ended: `RUNNING`, `ENDED`, `FAILED` or `CRASHED`."""
     code: str = ""
@@ -63,12 +63,12 @@ class RankStatus(NamedTuple):
 
     @staticmethod
     def unpack(packed: memoryview) -> RankStatus:
-        """The inverse of `pack`, except that `progress` stays padded with zero bytes."""
+        """The inverse of `pack`, except that `json` stays padded with zero bytes."""
         *before_code, code, text = _STATUS.unpack(packed)
         return RankStatus._make((*before_code, _text(code), _text(text)))
 
 
-_STATUS = struct.Struct(f"<qqqd???dq{PROGRESS_BYTES}sq32s{TEXT_BYTES}s")
+_STATUS = struct.Struct(f"<qqqd???dq{JSON_BYTES}sq32s{TEXT_BYTES}s")
 """The binary format of a `RankStatus`: one item for each field, in the same order."""
 STATUS_BYTES = _STATUS.size
 

@@ -72,7 +72,7 @@ class Alone:
     def _never_called(self, *_: object) -> NoReturn:
         raise AssertionError("there is no other process")
 
-    send = receive = receive_into = broadcast = _never_called
+    send = receive = receive_into = broadcast = post = posted = _never_called
 
     def exchange(self, value: Any) -> list[Any]:
         """A list with only this process's value."""
@@ -234,6 +234,16 @@ class Ranks:
         with explain_lost_connection():
             dist.broadcast(values, owner, group=groups[team])
 
+    def post(self, key: str, values: Tensor) -> None:
+        """Leave a few fp32 values for the other processes to read, without waiting for them."""
+        self._store.set(key, bytes(byte_view(values)))  # type: ignore[arg-type]
+
+    def posted(self, key: str) -> Tensor | None:
+        """The values that a process has passed to `post`; None if none has yet."""
+        if not self._store.check([key]):
+            return None
+        return torch.frombuffer(bytearray(self._store.get(key)), dtype=torch.float32)
+
     @property
     def is_initialized(self) -> bool:
         """False once the script has destroyed the process groups, as many do on exit."""
@@ -292,13 +302,12 @@ class Ranks:
             raise JoinError(f"{prefix}{messages[rank]}", retryable[rank])
         return result
 
-    def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
+    def form_teams(self, teams: Iterable[tuple[int, ...]], meshes: Iterable[Any]) -> None:
         """Set up a process group for each team, for `broadcast`. The training's groups are reused
         where they have the same ranks.
         """
         # The training's groups that this process is in: the world, and those of its DTensors.
-        meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
-        groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
+        groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]
         own_groups = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
         # All processes have to call `new_group` together, even for a team that they aren't in. So
         # they must agree on which teams already have a group.

@@ -36,7 +36,8 @@ from torch import Tensor
 from atoll.common.protocol.model_files import ModelFiles
 from atoll.common.store.disk import write_whole
 from atoll.deleting import IN_MODEL_COPY, delete_file, delete_own
-from atoll.learner.distributed.division import Box, Division
+from atoll.learner.distributed.boxes import Box
+from atoll.learner.distributed.division import Division
 from atoll.tensors.published import Version
 from atoll.tensors.raw_bytes import byte_view
 from atoll.threads import log_crash, new_thread
@@ -61,8 +62,8 @@ class ShardDescription(msgspec.Struct, frozen=True):
     run_id: str
     rank: int
     num_processes: int
-    boxes: dict[str, Box]
-    """Which part of each tensor this process has, by name."""
+    boxes: dict[str, Box | list[Box]]
+    """Which parts of each tensor this process has, by name (`boxes.as_saved`)."""
     layout: dict[str, Any]
     """The model's tensors and fragments, from `Layout.to_dict`."""
     files: ModelFiles

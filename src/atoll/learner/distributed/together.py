@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 import msgspec
@@ -39,6 +39,7 @@ from atoll.core import events as ev
 from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
 from atoll.learner.channel import BoundaryDone, Channel, StepReport
+from atoll.learner.device_scalars import Scalar, finite_metrics
 from atoll.learner.distributed.lifeline import Lifeline
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.rank_status import CRASHED, ENDED, FAILED, RUNNING, RankStatus
@@ -150,7 +151,8 @@ class Together:
         # Take the status first, so that it can't yet contain the syncer's answer to this report.
         status = self._own_status(report, is_closing, stop)
         if self.driver is not None:
-            self.driver.tell(BoundaryDone(report._replace(tokens=self.tokens), done))
+            of_site = report._replace(tokens=self.tokens, metrics=self._site_metrics(report))
+            self.driver.tell(BoundaryDone(of_site, done))
         self.ranks.start_gather(status)
 
     def cross_until(
@@ -264,7 +266,7 @@ class Together:
         self.leaves_within_s = min(status.leaves_within_s for status in statuses)
         self.now_s = first.now_s
         channel.joined, channel.incarnation = first.joined, first.incarnation
-        channel.progress = _PROGRESS.decode(first.progress.rstrip(b"\0"))  # padded to a fixed size
+        channel.progress = _PROGRESS.decode(first.json.rstrip(b"\0"))  # padded to a fixed size
         for rank, status in enumerate(statuses):
             if status.end == CRASHED:
                 channel.crash = channel.crash or LinkError(f"in process {rank}: {status.text}")
@@ -274,6 +276,16 @@ class Together:
         elif first.end != CRASHED:
             channel.over = Reason(first.code, first.text)
             channel.failed = first.end == FAILED
+
+    def _site_metrics(self, report: StepReport) -> Mapping[str, Scalar]:
+        """In the first process: its own metrics, or those of the first process that has a loss. In
+        a pipeline, that is the last stage.
+        """
+        if "loss" in report.metrics:
+            return report.metrics
+        others = (status.json.rstrip(b"\0") for status in self._statuses[1:])
+        found = next(filter(None, others), None)
+        return report.metrics if found is None else msgspec.json.decode(found)
 
     def _raise_if_out_of_step(self) -> None:
         """Raise after the same step in every process, so that none of them hangs."""
@@ -301,8 +313,15 @@ class Together:
             joined=own.joined,
             now_s=time.monotonic(),
             incarnation=own.incarnation,
-            progress=msgspec.json.encode(own.progress),
+            json=msgspec.json.encode(own.progress) if self.ranks.is_first else _metrics_of(report),
             end=end,
             code=code,
             text=text,
         )
+
+
+def _metrics_of(report: StepReport) -> bytes:
+    """A process's finite metrics as JSON; empty unless they include a loss."""
+    if "loss" not in report.metrics:
+        return b""
+    return msgspec.json.encode(finite_metrics(report.metrics))

@@ -1,69 +1,98 @@
-"""Looks up this process's local part of each tensor that is merged.
-
-`Weights` covers plain models, DDP, FSDP2 and tensor parallelism. `zero.py` has a subclass for
-DeepSpeed.
-"""
+"""`Weights`: a process's list of pieces (`split_model.py`), checked and indexed."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator
+from math import prod
 
-from torch import Tensor, nn
+import torch
+from torch import Tensor
 
-from atoll.learner.distributed.division import Box, Boxes
-from atoll.tensors.shards import is_sharded, local_shard
-
-
-class Weights(Mapping[str, Tensor]):
-    """Maps each tensor's name to its local shard, which is looked up again on every access.
-
-    Caching the shards wouldn't work. Moving a model replaces its buffers and, under FSDP2, the
-    shards inside its parameters. Some modules also replace a buffer at every step.
-    """
-
-    def __init__(self, tensors: Mapping[str, Tensor], model: nn.Module | None = None):
-        self.given, self._model = dict(tensors), model
-        names = {id(tensor): name for name, tensor in tensors.items()}
-        self._buffer_owners: dict[str, tuple[nn.Module, str]] = {}
-        for module in modules_of(model):
-            for attribute, buffer in module.named_buffers(recurse=False):
-                if id(buffer) in names:
-                    self._buffer_owners.setdefault(names[id(buffer)], (module, attribute))
-        self._is_sharded = any(map(is_sharded, tensors.values()))
-
-    def __getitem__(self, name: str) -> Tensor:
-        owner = self._buffer_owners.get(name)
-        return local_shard(self.given[name] if owner is None else getattr(*owner))
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.given)
-
-    def __len__(self) -> int:
-        return len(self.given)
-
-    def box(self, name: str) -> Box:
-        """Which part of the whole tensor this process has."""
-        return Box.of(self.given[name])
-
-    def update_model(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
-        """After these tensors were written, update the copies that the forward pass uses. All
-        processes call this together. `boxes` says, by rank, which parts each process has.
-        """
-        if self._is_sharded:
-            reshard(self._model)
+from atoll.learner.distributed.boxes import Box
+from atoll.learner.distributed.split_model import Piece, UpdateModel
+from atoll.tensors import Kind, TensorSpec
 
 
-def modules_of(model: nn.Module | None) -> list[nn.Module]:
-    """A model and all its submodules. Empty for a script that merges bare tensors."""
-    return [] if model is None else list(model.modules())
+class Weights:
+    """This process's pieces of the merged tensors. Raises ValueError for an invalid piece."""
+
+    def __init__(self, pieces: Iterable[Piece], update_model: UpdateModel = lambda _: None):
+        self.update_model = update_model
+        """After tensors were written, updates the copies that the forward pass uses. All processes
+        call this together."""
+        self.specs: dict[str, TensorSpec] = {}
+        """The whole tensors of which this process has a piece, by name. A piece may be empty."""
+        self.boxes: dict[str, list[Box]] = {}
+        self.dtypes: dict[str, torch.dtype] = {}
+        self._pieces: dict[tuple[str, Box], Piece] = {}
+        for piece in pieces:
+            self._add(piece)
+
+    def _add(self, piece: Piece) -> None:
+        name, tensor = piece.name, piece.tensor
+        if tensor.is_meta:
+            raise ValueError(
+                f"{name} is on the meta device and has no values: call "
+                "model.to_empty(device=...) and initialise or load the weights first"
+            )
+        if not tensor.is_floating_point():
+            raise ValueError(f"{name} is {tensor.dtype}: only floating-point tensors can be merged")
+        box = _box_of(piece)
+        kind: Kind = "embedding" if piece.is_embedding else "matrix"
+        spec = TensorSpec(
+            name, box.whole, kind if len(box.whole) > 1 else "vector", piece.is_buffer
+        )
+        known = self.specs.setdefault(name, spec), self.dtypes.setdefault(name, tensor.dtype)
+        if known != (spec, tensor.dtype):
+            raise ValueError(f"the pieces of {name} differ in their whole_shape, dtype or kind")
+        if box.numel and (name, box) in self._pieces:
+            raise ValueError(
+                f"this process has the same piece of {name} twice. Pipeline stages must use the "
+                "whole model's names, so that different layers have different names"
+            )
+        self.boxes.setdefault(name, []).append(box)
+        self._pieces[name, box] = piece
+
+    def tensor(self, name: str, box: Box) -> Tensor:
+        """A piece's current memory. Raises ValueError if its size has changed."""
+        tensor = self._pieces[name, box].tensor
+        if tensor.numel() != box.numel:
+            raise ValueError(
+                f"{name} has {tensor.numel()} values, but had {box.numel} when it joined"
+            )
+        return tensor
+
+    def tensors(self) -> Iterator[Tensor]:
+        """The current memory of all pieces."""
+        return (piece.tensor for piece in self._pieces.values())
+
+    def named(self, names: Collection[str]) -> Iterator[tuple[str, Tensor]]:
+        """The current memory of the pieces of these tensors, each with its tensor's name."""
+        return ((name, piece.tensor) for (name, _), piece in self._pieces.items() if name in names)
 
 
-def reshard(model: nn.Module | None) -> None:
-    """Make FSDP gather its parameters again, because the gathered copies may be out of date."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")
-    if fsdp is None:
-        return
-    for module in modules_of(model):
-        if isinstance(module, fsdp.FSDPModule):
-            module.reshard()
+def _box_of(piece: Piece) -> Box:
+    """Where a piece lies in its tensor. Raises ValueError if it doesn't fit into it."""
+    own_shape, numel = tuple(piece.tensor.shape), piece.tensor.numel()
+    whole = own_shape if piece.whole_shape is None else tuple(piece.whole_shape)
+    shape = own_shape if piece.flat_start is None else whole
+    shape = shape if piece.shape is None else tuple(piece.shape)
+    offset = (0,) * len(whole) if piece.offset is None else tuple(piece.offset)
+    is_inside = len(offset) == len(shape) == len(whole) and all(
+        0 <= at <= at + size <= whole_size
+        for at, size, whole_size in zip(offset, shape, whole, strict=True)
+    )
+    if not is_inside:
+        raise ValueError(
+            f"a piece of {piece.name} has the shape {list(shape)} and the offset {list(offset)}, "
+            f"so it isn't inside the whole_shape {list(whole)}"
+        )
+    start = piece.flat_start or 0
+    fills_block = (start, numel) == (0, prod(shape))
+    is_range = piece.flat_start is not None and 0 <= start <= prod(shape) - numel
+    if not (fills_block or is_range):
+        raise ValueError(
+            f"a piece of {piece.name} has {numel} values from flat_start={piece.flat_start} on, "
+            f"which doesn't fit its shape {list(shape)}"
+        )
+    return Box(whole, offset, shape, flat=None if fills_block else (start, start + numel))

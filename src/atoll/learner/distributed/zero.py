@@ -11,8 +11,8 @@ In DeepSpeed's names, *hp* (high precision) is the fp32 copy, *lp* (low precisio
 own parameter, and a *fragment* is one process's range of a parameter
 (not one of Atoll's fragments).
 
-`engine_of` finds DeepSpeed's engine. `ZeroWeights` then stands in for the model's tensors, and
-`ZeroSteps` for its optimizer.
+`engine_of` finds DeepSpeed's engine. `ZeroCopy` then locates the parameters in the fp32 copy, and
+`ZeroSteps` stands in for the optimizer.
 
 DeepSpeed's public functions for this gather or copy whole tensors, so this file uses some of its
 internal attributes. `tests/learner/distributed/test_zero.py` checks them against the real package.
@@ -20,9 +20,9 @@ internal attributes. `tests/learner/distributed/test_zero.py` checks them agains
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -31,11 +31,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from atoll.learner.distributed.devices import HOST
-from atoll.learner.distributed.division import Box, Boxes
-from atoll.learner.distributed.ranks import explain_lost_connection
-from atoll.learner.distributed.weights import Weights
+from atoll.learner.distributed.module_pieces import FlatRange, FlatRanges
+from atoll.learner.distributed.ranks import Alone, Ranks, explain_lost_connection
 from atoll.learner.errors import JoinError
-from atoll.learner.patching import wrap
+from atoll.learner.patching import instances_of, wrap
 from atoll.tensors.shards import place_of, shape_of
 
 FLAT_COPIES = (
@@ -63,26 +62,15 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
     if engine_class is None:
         return None
     # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
-    # These needn't refer to their engine, but every engine refers to its class, so search from
-    # there. `gc.get_objects()` would crash any other thread that is building a tuple.
+    # These needn't refer to their engine, so search all engines.
     addresses = set(map(place_of, parameters))
-    gc.unfreeze()  # the script's `gc.freeze` would hide the engine
-    referrers = gc.get_referrers(*_with_subclasses(engine_class))
-    engines = [referrer for referrer in referrers if issubclass(type(referrer), engine_class)]
-    for engine in engines:
+    for engine in instances_of(engine_class):
         if not addresses.isdisjoint(map(place_of, engine.parameters())):
             why = _why_unsupported(engine)
             if why:
                 raise JoinError(f"this DeepSpeed setup can't join a run: {why}")
             return engine if _flat_copies(engine.optimizer) else None
     return None
-
-
-def _with_subclasses(kind: type) -> list[type]:
-    kinds = [kind]
-    for known in kinds:  # the list grows during the loop
-        kinds += known.__subclasses__()
-    return kinds
 
 
 def _why_unsupported(engine: Any) -> str:
@@ -109,44 +97,34 @@ def _flat_copies(optimizer: Any) -> list[Tensor]:
     return next(found, [])
 
 
-class ZeroWeights(Weights):
-    """Maps each parameter to this process's range of the fp32 copy. Buffers come from the model."""
+class ZeroCopy:
+    """Locates this process's range of each parameter in the fp32 copy, and updates the model from
+    it. `tensors` are the merged tensors by name. All processes create this object together.
+    """
 
-    def __init__(self, tensors: Mapping[str, Tensor], engine: Any):
-        super().__init__(tensors, engine.module)
+    def __init__(self, tensors: Mapping[str, Tensor], engine: Any, ranks: Ranks | Alone):
         self._optimizer = engine.optimizer
         self._is_stage_3 = engine.zero_optimization_stage() == 3
         self._trained: dict[str, Any] = {
             name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)
         }
+        self._bounds = {name: self._bounds_of(each) for name, each in self._trained.items()}
+        """Where this process's range of each flattened parameter begins, and its length."""
+        self._bounds_by_rank = [] if self._is_stage_3 else ranks.exchange(self._bounds)
         # DeepSpeed sets this attribute on every parameter that its optimizer trains.
         link_to_copy = "_z3_optimizer" if self._is_stage_3 else "_hp_mapping"
         for name, tensor in self._trained.items():
             if not hasattr(tensor, link_to_copy):
                 raise ValueError(f"DeepSpeed's optimizer doesn't train {name}: freeze it")
 
-    def __getitem__(self, name: str) -> Tensor:
-        """A view of this process's range of a parameter. Writing to it changes the fp32 copy."""
-        if name not in self._trained:
-            return super().__getitem__(name)
-        parameter = self._trained[name]
-        if self._is_stage_3:
-            optimizer = self._optimizer
-            # Despite its name, this also locates the parameter in the flat fp32 copy.
-            group, start, _ = optimizer.grad_position[optimizer.get_param_id(parameter)]
-            flat: Tensor = _flat_copies(optimizer)[group]
-            return flat.detach().narrow(0, start, self.box(name).numel)
-        mapping = parameter._hp_mapping  # noqa: SLF001
-        if mapping is None:  # other processes have all of this parameter, so our range is empty
-            return _flat_copies(self._optimizer)[0].detach()[:0]
-        fp32_range: Tensor = mapping.hp_fragment.detach()
-        return fp32_range
+    def ranges(self) -> FlatRanges:
+        """This process's range of each parameter."""
+        return {
+            id(self._trained[name]): FlatRange(start, partial(self._values, name))
+            for name, (start, _) in self._bounds.items()
+        }
 
-    def box(self, name: str) -> Box:
-        """Which range of the flattened tensor this process has, as a one-dimensional `Box`."""
-        if name not in self._trained:
-            return super().box(name)
-        parameter = self._trained[name]
+    def _bounds_of(self, parameter: Any) -> tuple[int, int]:
         total_numel = torch.Size(shape_of(parameter)).numel()
         mapping = getattr(parameter, "_hp_mapping", None)
         if self._is_stage_3:
@@ -158,11 +136,25 @@ class ZeroWeights(Weights):
             start, numel = mapping.lp_fragment_address.start, mapping.lp_fragment_address.numel
         else:
             start, numel = 0, 0  # other processes have all of this parameter
-        return Box(whole=(total_numel,), start=(start,), shape=(min(numel, total_numel - start),))
+        return start, min(numel, total_numel - start)
 
-    def update_model(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
+    def _values(self, name: str) -> Tensor:
+        """A view of this process's range of a parameter. Writing to it changes the fp32 copy."""
+        parameter, optimizer = self._trained[name], self._optimizer
+        if self._is_stage_3:
+            # Despite its name, this also locates the parameter in the flat fp32 copy.
+            group, start, _ = optimizer.grad_position[optimizer.get_param_id(parameter)]
+            flat: Tensor = _flat_copies(optimizer)[group]
+            return flat.detach().narrow(0, start, self._bounds[name][1])
+        mapping = parameter._hp_mapping  # noqa: SLF001
+        if mapping is None:  # other processes have all of this parameter, so our range is empty
+            return _flat_copies(optimizer)[0].detach()[:0]
+        fp32_range: Tensor = mapping.hp_fragment.detach()
+        return fp32_range
+
+    def update_model(self, names: Sequence[str]) -> None:
         """Copy these tensors from the fp32 copy into the model. This runs collectives, so all
-        processes have to call it together. `boxes` has every process's ranges, by rank.
+        processes have to call it together.
         """
         trained = {name: self._trained[name] for name in names if name in self._trained}
         with explain_lost_connection():
@@ -170,16 +162,15 @@ class ZeroWeights(Weights):
                 self._update_partitions(trained)
             else:
                 for name, parameter in trained.items():
-                    self._update_whole(name, parameter.detach().view(-1), boxes)
+                    self._update_whole(name, parameter.detach().view(-1))
 
-    def _update_whole(self, name: str, flat: Tensor, boxes: Sequence[Boxes]) -> None:
+    def _update_whole(self, name: str, flat: Tensor) -> None:
         """For stages 1 and 2: each process writes its range into `flat`, and broadcasts it."""
-        for rank, of_rank in enumerate(boxes):
-            box = of_rank[name]
-            if box.numel:
-                values = flat.narrow(0, box.start[0], box.numel)
+        for rank, bounds in enumerate(self._bounds_by_rank):
+            values = flat.narrow(0, *bounds[name])
+            if len(values):
                 if rank == dist.get_rank():
-                    values.copy_(self[name])
+                    values.copy_(self._values(name))
                 dist.broadcast(values, rank)
 
     def _update_partitions(self, trained: Mapping[str, Any]) -> None:
@@ -187,7 +178,7 @@ class ZeroWeights(Weights):
         optimizer = self._optimizer
         optimizer.empty_partition_cache()  # drop the gathered parameters, which are out of date
         for name, parameter in trained.items():
-            values = self[name]
+            values = self._values(name)
             parameter.ds_tensor.detach()[: len(values)].copy_(values)
         # Small parameters always stay gathered, so gather them again. One call does the whole list.
         persistent = optimizer.persistent_parameters

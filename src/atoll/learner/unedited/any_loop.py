@@ -37,7 +37,7 @@ from atoll.learner.learning_rate import current_learner
 from atoll.learner.optimizer_facts import has_state, rate_of
 from atoll.learner.optimizers import parameters_of
 from atoll.learner.runtime import LearnerRuntime
-from atoll.learner.site_options import SiteOptions
+from atoll.learner.site_options import SiteOptions, with_same_data
 from atoll.learner.unedited.guess.loop import GuessedLoop, guess_loop
 from atoll.learner.unedited.guess.model import live_instances, models_of, trained_by
 from atoll.learner.unedited.last_lines import LastLines
@@ -54,6 +54,11 @@ OWN_LENGTH = (
     "ended there: its schedule is cut off, and its last lines won't run"
 )
 HAS_RESUMED = "the script has resumed its stream by itself, so Atoll skips none of its batches"
+MEGATRON = (
+    "the command trains with Megatron, which splits a model in ways that Atoll can't see from "
+    "outside. Its loop has to list the model's pieces, and call atoll.join: docs/split-models.md "
+    "shows how, with a function for megatron-core that you can copy"
+)
 USE_ATTACH = "Call atoll.attach(model, optimizer) in the script instead"
 
 log = logging.getLogger("atoll.learner")
@@ -67,8 +72,8 @@ class _GuessedSite(Site):
     syncer detects sites that train on identical batches.
     """
 
-    def __init__(self, guessed: GuessedLoop) -> None:
-        super().__init__()
+    def __init__(self, guessed: GuessedLoop, models: Sequence[nn.Module]) -> None:
+        super().__init__(options=with_same_data(SiteOptions(), models))
         self._guesses = guessed.as_settings
         self._share_advice = guessed.script.share_advice if guessed.script else ""
         self._is_unedited_loop = True
@@ -121,12 +126,19 @@ class AnyLoop:
         # Before anybody has joined, both are None.
         return current_learner() is self._learner
 
+    @property
+    def has_found_training(self) -> bool:
+        """Whether an optimizer of a model's parameters has stepped, or the site has joined."""
+        return bool(self._parameter_ids) or current_learner() is not None
+
     def before_step(self, optimizer: Optimizer) -> None:
         """Call this before each optimizer step. It joins once all optimizers have been seen."""
         if not self.is_responsible:
             return
         if self._learner is not None and optimizer in self._parameter_ids:
             return  # an ordinary step after joining
+        if _uses_megatron():
+            site_process.refuse(MEGATRON)
         parameter_ids = trained_by(optimizer)
         if not parameter_ids:
             return  # it optimizes something else, such as an adversarial input
@@ -209,7 +221,7 @@ class AnyLoop:
             site_process.refuse(f"{error}. {USE_ATTACH}")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         own_files.check_command_line()
-        guessed_site = _GuessedSite(guessed)
+        guessed_site = _GuessedSite(guessed, models)
         assignment = guessed_site.assign(guessed.job)
         run_waits_for_loop = assignment.ends_itself  # otherwise the run ends the loop
         guessed_site.join(model, optimizers)
@@ -236,6 +248,12 @@ class AnyLoop:
             last_lines.stepped()
 
         after_each_step(learner, report_step)
+
+
+def _uses_megatron() -> bool:
+    """Whether Megatron has set up its process groups. Other libraries may merely import it."""
+    state = sys.modules.get("megatron.core.parallel_state")
+    return bool(getattr(state, "is_initialized", bool)())
 
 
 def _is_for_checkpoint() -> bool:

@@ -95,8 +95,9 @@ def _watch_backward(autograd: ModuleType) -> None:
         return ManualUpdates()
 
     def backward(original: Callable[..., None], tensors: Any, *args: Any, **options: Any) -> None:
-        is_training_known = _has_trainer or _any_loop is not None or _has_learner()
-        if not is_training_known:
+        # An optimizer of other tensors, such as fp32 copies of the weights, doesn't count.
+        has_loop = _any_loop is not None and _any_loop.has_found_training
+        if not (_has_trainer or has_loop or _has_learner()):
             detector().before_backward(tensors)
         original(tensors, *args, **options)
 

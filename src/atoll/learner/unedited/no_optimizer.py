@@ -23,17 +23,18 @@ MOST_UPDATES = 20
 NUM_COMPARED = 1024
 """How many values of a parameter are compared."""
 ADVICE = (
-    "the command trains without a torch optimizer, as Keras and fastai do, so Atoll can't join the "
-    "run for it. Use an optimizer of torch.optim. Or call atoll.join(model) before the loop and "
-    "its step() after each update, as from a callback, and pass --steps: see docs/your-loop.md. If "
-    "the updates are only a preparation, add --wait-for-optimizer (in a run file: [launch] "
-    "wait_for_optimizer = true)"
+    "the command trains without a torch optimizer of the model's parameters, as Keras and fastai "
+    "do, so Atoll can't join the run for it. Use an optimizer of torch.optim. Or call "
+    "atoll.join(model) before the loop and its step() after each update, as from a callback, and "
+    "pass --steps: see docs/your-loop.md. If the optimizer trains fp32 copies of the parameters, "
+    "see docs/split-models.md. If the updates are only a preparation, add --wait-for-optimizer (in "
+    "a run file: [launch] wait_for_optimizer = true)"
 )
 
 
 class ManualUpdates:
-    """Counts changes of the weights. Call `before_backward` with each loss, until an optimizer has
-    stepped.
+    """Counts changes of the weights. Call `before_backward` with each loss, until an optimizer of
+    the model's parameters has stepped.
     """
 
     def __init__(self) -> None:

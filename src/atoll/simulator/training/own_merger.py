@@ -25,7 +25,7 @@ from atoll.core.settings import SettingsError
 from atoll.simulator.training.merger import FragmentMerger, FragmentState, Step
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge import TiledPseudoGradient
-from atoll.tensors.pieces import Piece
+from atoll.tensors.pieces import FragmentPiece
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.tensors.tile_files import unpack_
 from atoll.tensors.trust_records import WorkHistory
@@ -139,13 +139,13 @@ class OwnMerger(FragmentMerger):
             self._view(change, piece).copy_(-merged.detach())
         return change
 
-    def _name_of(self, piece: Piece) -> str:
+    def _name_of(self, piece: FragmentPiece) -> str:
         """A unique name for a tensor or a range of its rows, so a merge function can keep state."""
         if piece.numel == prod(self._shapes[piece.name]):
             return piece.name
         return f"{piece.name}[{piece.row_start}:{piece.row_stop}]"
 
-    def _view(self, flat: Tensor, piece: Piece) -> Tensor:
+    def _view(self, flat: Tensor, piece: FragmentPiece) -> Tensor:
         """The piece's values in `flat`, shaped like its tensor."""
         shape = self._shapes[piece.name]
         return flat[piece.offset : piece.stop].view((-1, *shape[1:]) if shape else ())

@@ -56,7 +56,7 @@ class SharedModel:
         self.layout = Layout.from_module(first, settings.protocol.P)
         """How the model is split into P fragments."""
         # As in a real run, the defaults depend on whether the model is new or already trained.
-        trained_tensors = varied_among(tensors_of(first))  # the names of those that look trained
+        trained_tensors = varied_among(tensors_of(first).items())  # those that look trained
         self.model_kind = self._classify_model(trained_tensors)
         # The kind of training also depends on the optimizers: a GAN, for example, has several.
         training_kind = kind_of_training(self.model_kind, task.optimizers_of(first), plan=None)

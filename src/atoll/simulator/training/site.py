@@ -11,7 +11,7 @@ from torch import Tensor
 
 from atoll.core.settings import SettingsError
 from atoll.simulator.network import Link
-from atoll.tensors.pieces import Piece
+from atoll.tensors.pieces import FragmentPiece
 
 FailureKind = Literal["killed", "replaced", "cut off", "hung", "miscounting"]
 MEGABIT_BYTES = 1e6 / 8
@@ -54,7 +54,7 @@ class Upload:
     """How often this fragment has been merged."""
     progress: float
     """The run's progress, from 0 to 1."""
-    pieces: tuple[Piece, ...]
+    pieces: tuple[FragmentPiece, ...]
     """Where the parameters are in the flat tensors: each has a `name`, `offset` and `stop`."""
 
 

@@ -43,6 +43,7 @@ from atoll.syncer.api.authorize import DASHBOARD, HEALTH
 from atoll.syncer.api.commands import Call, Command, Result
 from atoll.syncer.api.model_handlers import ModelHandlers
 from atoll.syncer.api.reception import Reception
+from atoll.syncer.capacity import syncer_needs
 from atoll.syncer.model_files import SavedFiles
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.status import StatusBoard
@@ -168,6 +169,9 @@ class Handlers:
         body["is_guest"] = call.pass_.is_guest
         if call.pass_.allows(Role.TRUSTED):
             body["checksum_key"] = self._checksum_key
+            if run:
+                blobs = self._context.log.blobs
+                body["syncer_needs"] = await self._on_worker(syncer_needs, run.parameters, blobs)
         model_files = await self._on_worker(self._model_files.read)
         body["conventions"] = model_files.conventions  # None while the run has no model files
         return Result(body=msgspec.json.encode(body))

@@ -32,7 +32,7 @@ from atoll.syncer.api.reception import Reception
 from atoll.syncer.api.transfer_targets import NUMBER, TransferTargets
 from atoll.syncer.capacity import layout_refusal
 from atoll.syncer.model_files import SavedFiles
-from atoll.tensors import Layout, Piece, TensorSpec, first_difference
+from atoll.tensors import FragmentPiece, Layout, TensorSpec, first_difference
 
 LARGE_BODIES = 4
 """How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed.
@@ -52,7 +52,7 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     strategy: str
     tensors: list[TensorSpec]
-    fragments: list[list[Piece]]
+    fragments: list[list[FragmentPiece]]
     frozen: dict[str, str]
     tile_numel: int
 

@@ -74,7 +74,7 @@ class Merger:
         """For each fragment, the tiles that belong to this merger."""
         # `FASTEST` provides the tensor kernels. For a large model, it compiles faster ones.
         FASTEST.expect(layout.numel)
-        self._momentum = OuterMomentum(setup.state_bytes, setup.scratch)
+        self._momentum = OuterMomentum(setup.state_bytes, setup.scratch, setup.spare_bytes)
         # A tile's task waits for matrix products (`_multiply`), so a shared pool could deadlock.
         self._tile_pool = thread_pool("tiles", setup.num_threads)
         self._product_pool = thread_pool("products", setup.num_threads)

@@ -8,7 +8,8 @@ writes. The next merge only uses that momentum if it builds on that very version
 merger rebuilds it. This one rule covers a restart, a rollback, a merge that failed halfway, and one
 that was never committed.
 
-Tiles stay in memory until `memory_bytes` is used up. The remaining tiles go to a temporary file.
+Tiles stay in memory until `memory_bytes` is used up, or only `spare_bytes` of the machine's memory
+are free, as when a trainer runs beside the syncer. The remaining tiles go to a temporary file.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from typing import IO
 import torch
 from torch import Tensor
 
+from atoll.common import machine
 from atoll.core.arithmetic import round_up
 from atoll.tensors.raw_bytes import mapped
 from atoll.tensors.tiles import Tile
@@ -38,8 +40,8 @@ log = logging.getLogger("atoll.syncer")
 class OuterMomentum:
     """The state of a merger's tiles. Several threads may use it, each for a different tile."""
 
-    def __init__(self, memory_bytes: int, folder: str) -> None:
-        self._free_bytes = memory_bytes
+    def __init__(self, memory_bytes: int, folder: str, spare_bytes: int = 0) -> None:
+        self._free_bytes, self._spare_bytes = memory_bytes, spare_bytes
         self._folder = folder or tempfile.gettempdir()
         self._labels: dict[tuple[int, int], str] = {}
         """The label of each tile's momentum, by fragment and tile number."""
@@ -94,6 +96,7 @@ class OuterMomentum:
 
     def _allocate(self, tile: Tile) -> Tensor | int:
         """Allocate memory for a tile's momentum or, if none is left, an offset in the file."""
+        self._free_bytes = min(self._free_bytes, machine.free_memory_bytes() - self._spare_bytes)
         if BF16_BYTES * tile.size <= self._free_bytes:
             self._free_bytes -= BF16_BYTES * tile.size
             return torch.frombuffer(mapped(BF16_BYTES * tile.size), dtype=torch.bfloat16)

@@ -44,6 +44,8 @@ class MergerSetup(Struct, frozen=True):
     num_threads: int
     tls: tuple[str, str] | None = None
     """The files of the certificate and the key."""
+    spare_bytes: int = 0
+    """The momentum also goes to `scratch` if less than this much memory would stay free."""
 
 
 class UploadId(Struct, frozen=True):

@@ -77,6 +77,10 @@ class PoolOptions:
     """The codec in which learners send pseudo-gradients."""
     num_learners: int
     """How many learners the run expects."""
+    num_cores: int
+    """How many of this machine's cores the mergers may use."""
+    spare_bytes: int
+    """The memory that the outer momentum has to leave free on this machine."""
     tls: ServerContext | None
     on_ray: bool
     gate: GateCalls
@@ -109,6 +113,7 @@ def _setups_for(
             store=options.store,
             scratch=str(options.scratch or ""),
             state_bytes=int(memory_for_state / num_mergers),
+            spare_bytes=options.spare_bytes,
             num_threads=max(MIN_THREADS, num_cores // num_mergers),
             tls=options.tls.files if options.tls else None,
         )
@@ -129,7 +134,7 @@ class MergerPool:
         self._ping_answers: dict[int, str] = {}
         """The last answer to a ping, by the merger's index: why it is slow, if it is."""
         self.mergers: Sequence[MergerHandle] = ()
-        num_cores = machine.num_cores()
+        num_cores = options.num_cores
         num_children = num_processes(layout, options.num_learners, num_cores)
         setups = _setups_for(layout, options, num_children or 1, num_cores)
         if options.on_ray:

@@ -16,6 +16,7 @@ def losses_of(path):
         weights = model.state_dict()
         checkpoint.load(weights, checkpoint_id=path)
         model.load_state_dict(weights)
+    scoring.note_weights(model)
     tokens = torch.tensor(np.fromfile("inputs/tokens/val.bin", np.uint16).astype(int))
     positions = torch.arange(32)
     attention = model._get_attention_metadata(positions=positions)

@@ -6,6 +6,7 @@ from transformers import AutoModelForCausalLM
 
 def losses_of(path):
     model = AutoModelForCausalLM.from_pretrained(path or "inputs/llama", dtype="float32")
+    scoring.note_weights(model)
     return scoring.answer_losses(lambda tokens: model(tokens).logits, "{}:\n")
 
 

@@ -21,6 +21,7 @@ WRAPPERS = (
     "DataParallel",
     "DeepSpeedEngine",
     "DistributedDataParallel",
+    "FullyShardedDataParallel",
     "GradSampleModule",
     "OptimizedModule",
     "TrainingTask",  # timm's
