@@ -35,7 +35,7 @@ COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesi
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-integrations test-extended test-simulated test-power test-all test-engines test-gpu test-trainers check audit upgrade format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-integrations test-extended test-simulated test-power test-all test-engines test-gpu test-trainers test-split check audit upgrade format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -49,6 +49,7 @@ help:
 	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
 	@echo 'make test-trainers  run other trainers alone and at two sites; ROWS="trl timm" for some'
+	@echo 'make test-split  train one model at sites with FSDP1, tensor parallelism and Megatron'
 	@echo 'make test-gpu  try Atoll on the GPUs here, and print a report for an issue'
 	@echo 'make check     check format, lint, shell scripts, types and structure'
 	@echo 'make audit     look for known vulnerabilities in the dependencies; asks osv.dev'
@@ -162,6 +163,9 @@ test-engines: $(EXTRAS_STAMP)
 test-trainers: $(EXTRAS_STAMP)
 	@PYTHONPATH=tests:scripts $(call recorded,$(ROWS)) \
 		$(BIN)/python -u -m trainers $(ROWS) $(if $(SCRIPTS),--scripts $(SCRIPTS))
+
+test-split: $(EXTRAS_STAMP)
+	$(PYTEST) -m heavy -rP tests/scenarios/test_split_models.py $(PYTEST_FLAGS)
 
 test-gpu: $(STAMP)
 	@$(BIN)/python scripts/gpu_report.py

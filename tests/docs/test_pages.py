@@ -232,7 +232,8 @@ def given() -> dict[str, Any]:
     return names
 
 
-SNIPPETS = [*blocks("python")]
+SNIPPETS = [block for block in blocks("python") if block.page.name != "split-models.md"]
+"""That page needs several processes: see `test_split_snippets.py`."""
 
 
 def snippets_of(page: Path) -> object:

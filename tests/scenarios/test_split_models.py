@@ -27,7 +27,7 @@ import warm
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = Path(__file__).with_name("split")
-MEGATRON_PACKAGES = ("megatron-core==0.21.0", "triton==3.5.1")
+MEGATRON_PACKAGES = ("megatron-core==0.21.0", "triton==3.7.1")
 LEAST_SHARE = 0.9
 TORCHRUN = "torchrun --standalone --nproc-per-node {}"
 TRAINER = (
@@ -174,10 +174,10 @@ def test_unedited_accelerate_loop_with_fsdp1_beside_ddp(lab: Lab) -> None:
 
 @pytest.fixture
 def megatron(lab: Lab) -> Lab:
-    """Megatron gets a folder of its own. It asks for Python 3.12, and imports triton."""
+    """Megatron gets a folder of its own. It imports triton, which torch's CPU build lacks."""
     folder = ROOT / "build" / "-".join(MEGATRON_PACKAGES).replace("==", "-")
     if not folder.exists():
-        options = ["--quiet", "--no-deps", "--ignore-requires-python", f"--target={folder}"]
+        options = ["--quiet", "--no-deps", f"--target={folder}"]
         subprocess.run(
             [sys.executable, "-m", "pip", "install", *options, *MEGATRON_PACKAGES], check=True
         )

@@ -17,6 +17,7 @@ from atoll.simulator.jobs import PlayedJob
 from atoll.simulator.predict import job_of, predict
 from atoll.simulator.prediction import Prediction
 from atoll.simulator.prediction_input import Bucket, PredictedSite, Setup, SyncerPlace, setup_from
+from atoll.tensors.needs import LIFTED_BYTES_PER_PARAM
 from atoll.tensors.sizes import encoded_bytes
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"
@@ -137,7 +138,7 @@ def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
     )
     assert (large.state_on_disk_bytes, small.state_on_disk_bytes) == pytest.approx((0, 9e9), abs=1)
     others_bytes = (
-        large.upload_memory_bytes + 9 * costs.PROCESS_BYTES + costs.LIFTED_BYTES_PER_PARAM * 0.5e9
+        large.upload_memory_bytes + 9 * costs.PROCESS_BYTES + LIFTED_BYTES_PER_PARAM * 0.5e9
     )
     assert large.memory_bytes - others_bytes == pytest.approx(24e9)
     assert small.disk_bytes - large.disk_bytes == pytest.approx(9e9)

@@ -44,7 +44,8 @@ def obstacle() -> str | None:
 
 def environment(num_gpus: int = 1) -> dict[str, str]:
     """The variables for a machine with so many GPUs. The first call compiles for 20 seconds."""
-    return {LIBRARY: str(_built()), NUM_GPUS: str(num_gpus)}
+    # transformers would download real CUDA kernels.
+    return {LIBRARY: str(_built()), NUM_GPUS: str(num_gpus), "USE_HUB_KERNELS": "0"}
 
 
 def _built() -> Path:

@@ -2,6 +2,7 @@
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <pthread.h>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
 
 #include "operations.h"
@@ -77,6 +78,11 @@ void register_kernels() {
   aten.impl("record_stream", boxed<do_nothing>());
 }
 
+// DDP times its steps. The CUDA build's timer would call the real driver.
+struct DdpTimer final : c10d::Timer {
+  optional<int64_t> measureDifference(Event, Event) override { return std::nullopt; }
+};
+
 void after_fork_in_child() {
   mutex = new std::recursive_mutex;  // the old one belongs to the parent's thread
   is_bad_fork = used_gpus != 0;
@@ -90,6 +96,8 @@ void plug_in(int count) {
   c10::impl::registerDeviceGuard(at::kCUDA, new Backend);
   c10::SetAllocator(at::kCUDA, &gpu_allocator);
   at::setHostAllocator(at::kCUDA, &pinned_allocator);
+  c10d::TimerRegistry()->Register(
+      at::kCUDA, [](Device) { return std::make_unique<DdpTimer>(); }, c10::REGISTRY_PREFERRED);
   pthread_atfork([] { mutex->lock(); }, [] { mutex->unlock(); }, after_fork_in_child);
   register_kernels();
 }

@@ -189,9 +189,9 @@ class HostCall {
 
 inline void run_on_host_views(const OperatorHandle& op, Stack* stack) { HostCall(op, *stack).run(); }
 
-// For views and other operations that read no values.
+// For views and other operations that read no values, and for those that only call others.
 inline void run_unchanged(const OperatorHandle& op, Stack* stack) {
-  op.callBoxedForDispatchKey(DispatchKey::CPU, *stack);
+  op.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), stack);
 }
 
 inline void do_nothing(const OperatorHandle& op, Stack* stack) {

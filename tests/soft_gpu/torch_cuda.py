@@ -193,5 +193,4 @@ def _add_nccl() -> None:
         "cuda:nccl" if is_nccl(group) else backend_config(group)
     )
     dist.is_nccl_available = c10d.is_nccl_available = lambda: True
-    dist.Logger.set_runtime_stats_and_log = _do_nothing  # DDP has no timer for this GPU
     torch.cuda.nccl.version = lambda: (2, 28, 0)

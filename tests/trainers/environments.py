@@ -18,6 +18,8 @@ from trainers.row import BUILD, HERE, Row
 ROOT = HERE.parents[1]
 FITS_TORCH = ["torchvision==0.28.0"]
 """uv can't choose this by itself, because it isn't told of torch."""
+NOT_NEEDED = re.compile(r"extra ==|^(cuda|nvidia|triton)")
+"""torch's optional dependencies, and the CUDA libraries, which it finds beside its own files."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,7 @@ def _newest_pins(row: Row) -> str:
     uv would rather take an old trainer than an old dependency, so it chooses the trainer first.
     """
     trainer = _compiled(row.packages[:1], "--no-deps").splitlines()
-    for_torch = [need for need in metadata.requires("torch") or () if "extra ==" not in need]
+    for_torch = [need for need in metadata.requires("torch") or () if not NOT_NEEDED.search(need)]
     options: list[object] = [ROOT / "pyproject.toml"]
     lists = {"excludes": ["torch", *row.left_out], "overrides": row.overrides}
     for option, lines in (lists | {"constraints": FITS_TORCH}).items():

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
+from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from atoll.common.links import LinkError
 from atoll.common.protocol import site
@@ -72,3 +73,18 @@ class TrainingOver(SystemExit, KeyboardInterrupt):
     `except Exception` doesn't catch it, but `except KeyboardInterrupt` does. If it isn't caught,
     the process exits with code 0.
     """
+
+
+def raise_training_over() -> NoReturn:
+    """Raise `TrainingOver`. If nothing catches it, Python 3.14 treats it as Ctrl-C, with a
+    traceback and SIGINT's exit code. So an exception hook turns it into a plain exit.
+    """
+    previous_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], *details: Any) -> None:
+        if issubclass(kind, TrainingOver):
+            sys.exit()
+        previous_hook(kind, *details)
+
+    sys.excepthook = hook
+    raise TrainingOver

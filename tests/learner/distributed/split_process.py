@@ -54,7 +54,7 @@ def with_backward(forward: Callable[[Tensor], Tensor]) -> Loss:
     def run(inputs: Tensor) -> Tensor:
         loss = forward(inputs)
         if torch.is_grad_enabled():
-            loss.backward()  # type: ignore[no-untyped-call]
+            loss.backward()
         return loss.detach()
 
     return run
@@ -100,7 +100,7 @@ def pipeline(model: Gated) -> tuple[Any, Any, Loss]:
             dist.send(hidden.detach(), 1)
             if torch.is_grad_enabled():
                 dist.recv(received, 1)
-                hidden.backward(received)  # type: ignore[no-untyped-call]
+                hidden.backward(received)
             return None
         dist.recv(received, 0)
         received.requires_grad_()
@@ -124,7 +124,7 @@ def last_bits(model: Gated) -> tuple[Any, Any, Loss]:
 
     def forward(inputs: Tensor) -> Tensor:
         model.get_buffer("statistic").add_(dist.get_rank())
-        return model(inputs.bfloat16())  # type: ignore[no-any-return]
+        return model(inputs.bfloat16())
 
     def nudge(*_: object) -> None:
         model.gate_up.detach().view(torch.int16)[::2].bitwise_xor_(dist.get_rank())

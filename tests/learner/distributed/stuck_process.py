@@ -30,6 +30,7 @@ def main() -> None:
         torch.cuda.set_device(device)
     dist.init_process_group(dist.get_default_backend_for_device(device))
     lifeline.GRACE_S = together.MIN_PATIENCE_S = 0.5
+    torch.manual_seed(0)
     model = torch.nn.Linear(4, 4).to(device)
     optimizer = torch.optim.AdamW(model.parameters())
     if how == "sleeps":  # as scripts do with "cuda". Atoll's own tensors mustn't follow that

@@ -39,7 +39,7 @@ def test_unlike_layouts_end_with_the_same_model(islands: Islands) -> None:
     start(islands, *hows)
 
     def learners() -> dict[str, Any]:
-        return islands.status().get("learners", {})  # type: ignore[no-any-return]
+        return islands.status().get("learners", {})
 
     islands.wait("the last stage's loss", lambda: learners()["pipeline"]["figures"].get("loss"))
     seen = learners()

@@ -7,19 +7,13 @@ $MODE is `train`, `score` (load the export in $EXPORT, without a run) or one of 
 # ruff: noqa: E402
 
 import os
-import typing
 import warnings
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
-import typing_extensions
 from safetensors.torch import load_file
 
-if not hasattr(typing, "override"):  # megatron-core 0.21 is written for Python 3.12
-    typing.override = typing_extensions.override
-    warn = warnings.warn
-    warnings.warn = lambda *args, skip_file_prefixes=(), **options: warn(*args, **options)
 warnings.simplefilter("ignore")
 
 import pieces

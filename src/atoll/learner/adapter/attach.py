@@ -26,7 +26,7 @@ from atoll.core.settings import Training
 from atoll.learner.adapter.forwards import after_each_step
 from atoll.learner.adapter.site import Site
 from atoll.learner.dataloader.loaders import data_of
-from atoll.learner.errors import JoinError, TrainingOver, short_traceback
+from atoll.learner.errors import JoinError, raise_training_over, short_traceback
 from atoll.learner.learner import Learner
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions, with_same_data
@@ -106,7 +106,7 @@ def attach(
         if not may_continue:
             if not runtime.is_in_with_block:  # the block would catch the exception
                 log.warning(SCRIPT_EXITS)
-            raise TrainingOver
+            raise_training_over()
 
     after_each_step(runtime, report_step)
     return learner

@@ -41,7 +41,7 @@ from atoll.core.explain import explain
 from atoll.core.outcomes import RunEnded
 from atoll.learner.adapter.final_model import await_end, install_final_model
 from atoll.learner.adapter.written_files import warn_if_shared
-from atoll.learner.errors import TrainingOver
+from atoll.learner.errors import raise_training_over
 from atoll.learner.local_model import LocalModel
 from atoll.learner.observing import module_hook
 from atoll.learner.patching import not_copied, wrap
@@ -127,7 +127,7 @@ class LastLines:
         self._is_model_chosen = True
         self._learner.close()
         log.warning(explain(SCRIPT_CUT_OFF, site.audience()))
-        raise TrainingOver
+        raise_training_over()
 
     def leave(self) -> None:
         """Send the remaining work, and don't wait for the final model."""
