@@ -7,6 +7,7 @@ and a larger case of FSDP1 are rows of `make test-trainers`.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import pydoc_data.topics
@@ -35,12 +36,12 @@ TRAINER = (
     "--gradient_accumulation_steps 2 --per_device_train_batch_size 8 --optim adamw_torch "
     "--eval_strategy steps --eval_steps 40 --save_steps 60 --report_to none"
 )
-FSDP1 = "--fsdp true --fsdp_config fsdp1.json"
+FSDP1 = "--fsdp --fsdp_config fsdp1.json"
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1500)]
 
 
 class Lab:
-    """A folder with the user's files, in which commands see four software GPUs."""
+    """A folder with the user's files, in which commands see eight software GPUs."""
 
     def __init__(self, folder: Path):
         self.folder = folder
@@ -57,10 +58,10 @@ class Lab:
         self.paths = [startup, ROOT / "tests/trainers/inside", ROOT / "tests"]
 
     def run(self, command: str, code: int = 0, **variables: str) -> str:
-        own = soft_gpu.environment(4) | {
+        own = soft_gpu.environment(8) | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": os.pathsep.join(map(str, self.paths)),
-            "CUDA_VISIBLE_DEVICES": "0,1,2,3",
+            "CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7",
             "OMP_NUM_THREADS": "1",
         }
         done = subprocess.run(
@@ -118,13 +119,18 @@ def save_model(lab: Lab, kind: str) -> None:
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(lab.folder / "model")
 
 
-def loss_of(lab: Lab, folder: str) -> float:
+def loaded(lab: Lab, folder: str) -> Any:
+    """Compare models after loading them: transformers renames experts' tensors when it saves."""
     import transformers
 
-    model = transformers.AutoModelForCausalLM.from_pretrained(lab.folder / folder)
+    with contextlib.chdir(lab.folder):  # an adapter names its base model by a relative path
+        return transformers.AutoModelForCausalLM.from_pretrained(folder)
+
+
+def loss_of(lab: Lab, folder: str) -> float:
     windows = torch.tensor(list((lab.folder / "held_out.txt").read_bytes())).unfold(0, 32, 32)
     with torch.no_grad():
-        return float(model(windows, labels=windows).loss)
+        return float(loaded(lab, folder)(windows, labels=windows).loss)
 
 
 def assert_keeps_the_gain(untrained: float, alone: float, together: float) -> None:
@@ -139,7 +145,7 @@ def assert_keeps_the_gain(untrained: float, alone: float, together: float) -> No
         ("llama", "", FSDP1, {"use_orig_params": False, "reshard_after_forward": "shard_grad_op"}),
         ("llama", "--lora", FSDP1, {"use_orig_params": False}),
         ("llama", "--lora", FSDP1, {"use_orig_params": True, "cpu_offload": True}),
-        ("mixtral", "", "--tp 2 --per_device_train_batch_size 16", {}),
+        ("mixtral", "", "--tp 2 --per_device_train_batch_size 16 --save_only_model", {}),
     ],
     ids=["fsdp1", "fsdp1-lora", "fsdp1-lora-offloaded", "packed-tp"],
 )
@@ -151,10 +157,9 @@ def test_unedited_trainer_beside_ddp(
     ddp = f"{TORCHRUN.format(2)} {TRAINER} {both}"
     lab.run(ddp.replace("{site}", "alone"))
     lab.train("pair", [f"{ddp} {split}", ddp], PROBE_LATE_SITE="b")
+    export = loaded(lab, "pair-model").state_dict()
     for site in "ab":
-        saved = lab.weights(f"out-{site}")
-        torch.testing.assert_close(saved, lab.weights("pair-model"), rtol=0, atol=0)
-    os.chdir(lab.folder)  # an adapter names its base model by a relative path
+        torch.testing.assert_close(loaded(lab, f"out-{site}").state_dict(), export, rtol=0, atol=0)
     assert_keeps_the_gain(*(loss_of(lab, each) for each in ("model", "out-alone", "pair-model")))
 
 

@@ -1,6 +1,7 @@
 // Puts the software GPU into torch's "cuda" slot, in place of what a CUDA build has there. See __init__.py.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/native/transformers/attention.h>
 #include <pthread.h>
 #include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
@@ -42,8 +43,8 @@ torch::CppFunction boxed() {
 }
 
 // It is never destroyed, because that would remove its kernels.
-torch::Library& new_library(const char* name) {
-  return *new torch::Library(torch::Library::IMPL, name, DispatchKey::CUDA, __FILE__, __LINE__);
+torch::Library& new_library(const char* name, DispatchKey key = DispatchKey::CUDA) {
+  return *new torch::Library(torch::Library::IMPL, name, key, __FILE__, __LINE__);
 }
 
 bool reads_no_values(const c10::FunctionSchema& schema) {
@@ -54,6 +55,7 @@ bool reads_no_values(const c10::FunctionSchema& schema) {
 
 void register_kernels() {
   torch::Library& aten = new_library("aten");
+  torch::Library& autograd = new_library("aten", DispatchKey::AutogradCUDA);
   torch::Library& collectives = new_library("c10d");
   new_library("_").fallback(boxed<run_on_host_views>());
   // torch would prefer its generic kernels to that fallback, and some of those call each other.
@@ -69,6 +71,10 @@ void register_kernels() {
     } else if (name.name.starts_with("aten::")) {
       bool is_plain = !has_cpu_kernel || reads_no_values(op->schema());
       aten.impl(overload.c_str(), is_plain ? boxed<run_unchanged>() : boxed<run_on_host_views>());
+      // A fused CUDA kernel, such as RMSNorm's, has a backward kernel that the CPU lacks.
+      if (!has_cpu_kernel && op->hasKernelForDispatchKey(DispatchKey::CompositeImplicitAutograd)) {
+        autograd.impl(overload.c_str(), boxed<run_unchanged>());
+      }
     }
   }
   aten.impl("empty.memory_format", empty);
@@ -98,6 +104,7 @@ void plug_in(int count) {
   at::setHostAllocator(at::kCUDA, &pinned_allocator);
   c10d::TimerRegistry()->Register(
       at::kCUDA, [](Device) { return std::make_unique<DdpTimer>(); }, c10::REGISTRY_PREFERRED);
+  at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);  // so attention is plain math
   pthread_atfork([] { mutex->lock(); }, [] { mutex->unlock(); }, after_fork_in_child);
   register_kernels();
 }

@@ -57,6 +57,8 @@ def _add_devices(num_gpus: int) -> None:
         return -1 if gpu < 0 else torch._C._accelerator_exchangeDevice(gpu)
 
     torch.version.cuda = "13.0"
+    torch._C._has_cudnn = False
+    torch.backends.cudnn._cudnn = None
     torch._C._cuda_init = torch._C._cuda_getArchFlags = _do_nothing
     torch._C._cuda_canDeviceAccessPeer = lambda *_: True
     torch._C._cuda_getDeviceCount = lambda: num_gpus
@@ -153,7 +155,7 @@ def _add_nccl() -> None:
     """A group that asks for NCCL is gloo underneath. It says "nccl", and refuses host tensors."""
     c10d = dist.distributed_c10d
     new_group, backend_config = c10d._new_process_group_helper, c10d.get_backend_config
-    device_for_objects = c10d._get_object_coll_device
+    device_for_objects, default_device = c10d._get_object_coll_device, c10d._get_pg_default_device
     only_for_gpus = set[dist.ProcessGroup]()
 
     def new_gloo_group(size: int, rank: int, ranks: Any, backend: str, *args: Any, **options: Any):
@@ -188,6 +190,9 @@ def _add_nccl() -> None:
     c10d._new_process_group_helper = new_gloo_group
     c10d._get_object_coll_device = lambda group=None: (
         "cuda" if is_nccl(group) else device_for_objects(group)
+    )
+    c10d._get_pg_default_device = lambda group=None: (
+        torch.device("cuda") if is_nccl(group) else default_device(group)
     )
     dist.get_backend_config = c10d.get_backend_config = lambda group=None: (
         "cuda:nccl" if is_nccl(group) else backend_config(group)

@@ -8,7 +8,9 @@ $MODE is `train`, `score` (load the export in $EXPORT, without a run) or one of 
 
 import os
 import warnings
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -18,6 +20,7 @@ warnings.simplefilter("ignore")
 
 import pieces
 import train
+from megatron.core.ops.norm.torch_norm import WrappedTorchNorm
 
 import atoll
 
@@ -38,7 +41,25 @@ def held_out_loss():
     return None if loss is None else float(loss)
 
 
+def use_sequence_parallelism():
+    """Megatron needs it for experts with tensor parallelism, but refuses torch's norm with it. That
+    norm only lacks the flag with which Megatron adds up its gradients.
+    """
+    make_norm = WrappedTorchNorm.__new__
+
+    def make_flagged_norm(cls, config, *args, **options):
+        with patch.object(config, "sequence_parallel", False):
+            norm = make_norm(cls, config, *args, **options)
+        norm.weight.sequence_parallel = True
+        return norm
+
+    WrappedTorchNorm.__new__ = make_flagged_norm
+    train.TransformerConfig = partial(train.TransformerConfig, sequence_parallel=True)
+
+
 arguments, mode = train.parse_arguments(), os.environ.get("MODE", "train")
+if arguments.experts and arguments.tp > 1:
+    use_sequence_parallelism()
 chunks, optimizer = train.build(arguments)
 model = pieces.split_model(chunks, optimizer)
 result = {"untrained": held_out_loss()}
