@@ -53,7 +53,7 @@ def peaks(num_layers: int, **variables: str) -> dict[str, int]:
 
 def memory() -> list[dict[str, Any]]:
     rows = []
-    for num_layers, is_new in (12, ""), (12, "yes"), (60, ""):
+    for num_layers, is_new in (12, ""), (12, "yes"), (30, ""), (30, "yes"), (60, ""):
         row = peaks(num_layers, IS_NEW=is_new)
         ratio = (row["site_estimate"] + row["syncer_estimate"]) / (row["site"] + row["syncer"])
         rows.append({**row, "is_new": bool(is_new), "estimate_to_peak": round(ratio, 3)})

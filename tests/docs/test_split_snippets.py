@@ -19,12 +19,14 @@ BEFORE = """
 import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.pipelining import PipelineStage
 
 import atoll
 
 torch.distributed.init_process_group("gloo")
 mesh = init_device_mesh("cpu", (2,), mesh_dim_names=("pp",))
-stage = nn.ModuleDict({f"layer{mesh.get_rank()}": nn.Linear(4, 4)})
+layers = nn.ModuleDict({f"layer{mesh.get_rank()}": nn.Linear(4, 4)})
+stage = PipelineStage(layers, mesh.get_rank(), 2, torch.device("cpu"))
 model = nn.ModuleDict({"up": nn.Linear(1024, 2048), "norm": nn.LayerNorm(1024)}).bfloat16()
 master_up, master_norm = nn.Parameter(model.up.weight.float()), nn.Parameter(torch.ones(1024))
 trained = TRAINED
@@ -50,7 +52,7 @@ assert master_norm.max() < 1 and torch.equal(model.norm.weight, master_norm.bflo
 @pytest.mark.parametrize(
     ("has", "trained", "after"),
     [
-        ("SplitModel([stage])", "[*stage.parameters()]", ""),
+        ("SplitModel([stage.submod])", "[*layers.parameters()]", ""),
         ("atoll.Piece(", "[master_up, master_norm]", AFTER_PIECES),
     ],
     ids=["stages", "pieces"],

@@ -85,10 +85,11 @@ def test_settings_for_learners_are_served(tmp_path: Path) -> None:
 def test_only_trusted_sites_get_the_key_for_checksums(tmp_path: Path) -> None:
     keys = []
     with serving(tmp_path, settings_of(M=1), new=True) as service:
-        for role in (Role.TRUSTED, Role.LEARNER):
-            with closing(Http(service.address.port, role=role, name="a")) as http:
+        # The second is the pass in run.invite, and the third is a guest's.
+        for role, name in (Role.TRUSTED, "a"), (Role.LEARNER, "*"), (Role.LEARNER, "a"):
+            with closing(Http(service.address.port, role=role, name=name)) as http:
                 keys.append(http.ask("GET", f"{ROOT}/settings").plain.get("checksum_key"))
-    assert keys[0] and keys[1] is None
+    assert keys[0] and keys[1:] == [keys[0], None]
 
 
 def test_whole_round_works_with_tls(tmp_path: Path) -> None:

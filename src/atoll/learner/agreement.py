@@ -11,7 +11,6 @@ fails in any. `ranks.exchange(value)` gathers a value from each, so `[0]` is tha
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, NamedTuple
@@ -28,7 +27,7 @@ from atoll.learner.model_files import files_of
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.scaled_steps import rate_ceiling
 from atoll.learner.site_model import SiteModel
-from atoll.tensors import Layout, TensorSpec
+from atoll.tensors import Layout
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +68,7 @@ def agree_on_run(
     for reaching the syncer, on the monotonic clock.
     """
     files = ModelFiles() if endpoint is None else _files_of(local, model)
-    answer = ranks.agreed(lambda: _ask_syncer(local, model, files, endpoint, until_s))
+    answer = ranks.agreed(lambda: _ask_syncer(model, files, endpoint, until_s))
     info = msgspec.convert(ranks.exchange(answer)[0], _RunInfo)
     layout = Layout.from_dict(info.layout)
     # A learning-rate factor that the user has set in the run file applies without a ceiling.
@@ -96,7 +95,6 @@ def _files_of(local: LocalModel, model: SiteModel) -> ModelFiles:
 
 
 def _ask_syncer(
-    local: LocalModel,
     model: SiteModel,
     files: ModelFiles,
     endpoint: Endpoint | None,
@@ -109,8 +107,6 @@ def _ask_syncer(
         return None
     with contact_syncer(endpoint, until_s) as syncer:
         specs = model.specs
-        if local.params is not None:  # we can't tell which of these are embeddings, but the run can
-            specs = _with_embeddings_of(syncer.layout(), specs)
         # This chooses the number of fragments, if that is still open.
         terms = syncer.terms().for_model(sum(spec.numel for spec in specs))
         own_layout = Layout.from_specs(specs, terms.protocol.P, model.frozen_digests)
@@ -125,9 +121,3 @@ def _ask_syncer(
         if not terms.layout:  # the syncer only knows what it will need now that it has the layout
             terms = replace(terms, syncer_needs=syncer.terms().syncer_needs)
     return msgspec.to_builtins(_RunInfo(endpoint.run, endpoint.run_id, terms, layout.to_dict()))
-
-
-def _with_embeddings_of(layout: Layout | None, specs: Sequence[TensorSpec]) -> list[TensorSpec]:
-    """Mark the tensors that are embeddings in the run's layout, if it has one yet."""
-    names = {spec.name for spec in (layout.tensors if layout else ()) if spec.kind == "embedding"}
-    return [replace(spec, kind="embedding") if spec.name in names else spec for spec in specs]

@@ -110,8 +110,13 @@ class LocalModel:
             for part in self.model.parts:
                 if isinstance(part, Piece):
                     listing.pieces.append(part)
-                else:
+                elif isinstance(part, nn.Module):
                     self._add_module(listing, part, ranks)
+                else:
+                    raise ValueError(
+                        f"a SplitModel takes modules and Pieces, but got a {type(part).__name__}. "
+                        "For a PipelineStage, pass stage.submod"
+                    )
             listing.updates += filter(None, [self.model.update_model])
         else:
             listing.whole_model = self._add_module(listing, self.model, ranks)

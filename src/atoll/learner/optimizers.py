@@ -38,8 +38,12 @@ NUM_TENSORS, VALUES_PER_TENSOR = 8, 64
 log = logging.getLogger("atoll.learner")
 
 
-def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) -> None:
-    """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
+def refuse_unrelated(
+    optimizers: Sequence[Optimizer], merged: Iterable[Tensor], is_split: bool = False
+) -> None:
+    """Raise if an optimizer trains none of the merged tensors. If it also trains others, warn. For
+    a `SplitModel`, raise then too, because its list is probably incomplete.
+    """
     addresses = sorted(addresses_of(merged))
     for optimizer in optimizers:
         # A process may have only empty shards of an optimizer's parameters.
@@ -56,6 +60,11 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
             for parameter in trained
             if parameter.requires_grad and not contains_any(parameter, addresses)
         ]
+        if unmerged and is_split:
+            raise OptimizerError(
+                f"{type(optimizer).__name__} trains parameters that aren't in the SplitModel, with "
+                f"shapes {', '.join(unmerged[:NUM_TENSORS])}: add an atoll.Piece for each"
+            )
         if unmerged:
             log.warning(
                 "%s also trains parameters that aren't part of the model, with shapes %s. They "

@@ -28,7 +28,9 @@ def check_setup_and_name(
 def _check_setup(local: LocalModel, weights: Weights, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     if local.engine is None:
-        refuse_unrelated(local.optimizers, [*local.parameters(), *weights.tensors()])
+        refuse_unrelated(
+            local.optimizers, [*local.parameters(), *weights.tensors()], local.is_split
+        )
         refuse_fp16(local.optimizers)
         CopySearch(local.optimizers).check_and_wait()
     if not name and num_processes > 1:

@@ -28,7 +28,7 @@ from atoll.tensors.sizes import encoded_bytes
 from atoll.tensors.tiles import bytes_of
 
 # These were measured with `benchmarks/fits.py memory`.
-MAIN_BYTES, MERGER_BYTES = 60_000_000, 400_000_000
+MAIN_BYTES, MERGER_BYTES = 60_000_000, 450_000_000
 """The memory of the syncer's main process, and of a process with a merger, without any tensors."""
 TILE_WORK_BYTES = 12
 """The memory per value of a tile while a merger's thread works on it."""
@@ -100,7 +100,8 @@ def _working_bytes(settings: SyncerSettings, layout: Layout) -> int:
     """The memory for the uploads and the tiles that the mergers are working on."""
     largest_numel = max(fragment.numel for fragment in layout.fragments)
     uploads = settings.protocol.M * UPLOADS_PER_SITE * encoded_bytes(settings.uplink, largest_numel)
-    num_tiles = min(max(MIN_THREADS, usable_cores(settings)), max(map(len, layout.tiles)))
+    # One fragment may be merged while the one before it is still being written.
+    num_tiles = min(max(MIN_THREADS, usable_cores(settings)), 2 * max(map(len, layout.tiles)))
     return uploads + num_tiles * TILE_WORK_BYTES * min(layout.tile_numel, largest_numel)
 
 

@@ -134,13 +134,18 @@ class Layout:
         run's only by rounding or quantization get the run's digest.
 
         The same tensors in another order get the run's order and fragments, because no process of a
-        pipeline knows the order of the whole model.
+        pipeline knows the order of the whole model. They also get the run's kinds, because a site
+        that lists plain tensors may not know which are embeddings.
         """
         frozen = dict(self.frozen_digests)
         for name, digest in run.frozen_digests.items():
             if name in frozen and is_same_tensor(frozen[name], digest):
                 frozen[name] = digest
-        is_same = {*self.tensors} == {*run.tensors} and self.num_fragments == run.num_fragments
+        own, of_run = (
+            {(spec.name, spec.shape, spec.is_buffer) for spec in layout.tensors}
+            for layout in (self, run)
+        )
+        is_same = own == of_run and self.num_fragments == run.num_fragments
         ordered = run if is_same else self
         return replace(
             self, tensors=ordered.tensors, fragments=ordered.fragments, frozen_digests=frozen

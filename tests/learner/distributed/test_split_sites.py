@@ -5,6 +5,7 @@ tests/scenarios/test_split_models.py does the same with real trainers, under `at
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from atoll.common.store.folder import FolderBlobs
 from atoll.launcher.model.sources import from_store
 from atoll.learner.distributed.copy_check import CHECKED_STEP
 from atoll.learner.distributed.weights import Weights
+from atoll.tensors import Layout
 from learner.distributed.split_process import NUM_SAMPLES, Gated, fixed_inputs
 from learner.distributed.test_together import Islands, islands
 
@@ -89,3 +91,20 @@ def test_piece_that_does_not_fit_is_refused(place: dict[str, Any], says: str) ->
     first = atoll.Piece("w", torch.zeros(4, 4), whole_shape=(8, 4))
     with pytest.raises(ValueError, match=says):
         Weights([first, atoll.Piece("w", torch.zeros(4, 4), **place)])
+
+
+@pytest.mark.slow
+def test_list_that_leaves_out_a_trained_parameter_is_refused(islands: Islands) -> None:
+    layer = torch.nn.Linear(4, 4)
+    model = atoll.SplitModel([atoll.Piece("weight", layer.weight)])
+    invite = str(islands.home / "run.invite")
+    with pytest.raises(atoll.OptimizerError, match=r"shapes \(4,\): add an atoll.Piece"):
+        atoll.join(model, torch.optim.SGD(layer.parameters()), invite=invite, name="ann")
+
+
+def test_site_that_does_not_know_its_embeddings_gets_the_runs_layout() -> None:
+    model = torch.nn.Sequential(torch.nn.Embedding(8, 4), torch.nn.Linear(4, 4))
+    plain = Layout.from_tensors(dict(model.named_parameters()), 2)
+    embedding = replace(plain.tensors[0], kind="embedding")
+    run = Layout.from_specs([embedding, *plain.tensors[1:]], 2)
+    assert plain != run and plain.comparable_to(run) == run and run.comparable_to(plain) == plain

@@ -35,7 +35,7 @@ SYNCER = SyncerNeeds(
 
 @pytest.fixture
 def choose(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Choose:
-    """For 250 million parameters in fp32, which take 2.6 GB, or 1.6 GB with the backup on disk."""
+    """For 250 million parameters in fp32, which take 2.7 GB, or 1.7 GB with the backup on disk."""
     tensors = {"w": torch.empty(1, 1).expand(25_000, 10_000)}
     access = access_to(tensors, Layout.from_tensors(tensors, 8))
 
@@ -59,7 +59,7 @@ def test_backup_only_goes_to_disk_if_memory_is_short(
     choose(1.7)
     assert len(caplog.records) == 1 and "may run out of memory" in caplog.text
     with pytest.raises(
-        JoinError, match=r"needs about 1\.6 GB, and 1\.0 GB are free.*skip_resource"
+        JoinError, match=r"needs about 1\.7 GB, and 1\.0 GB are free.*skip_resource"
     ):
         choose(1)
     assert choose(1, checks_resources=False).backup_folder == tmp_path
@@ -69,13 +69,13 @@ def test_syncer_only_counts_on_the_same_machine(choose: Choose) -> None:
     choose(2.1, syncer_needs=SYNCER)
     beside = replace(SYNCER, memory_id=machine.memory_id())
     assert choose(4, syncer_needs=beside).backup_folder is not None
-    with pytest.raises(JoinError, match=r"1\.6 GB for this site, and 1\.0 GB for the syncer"):
+    with pytest.raises(JoinError, match=r"1\.7 GB for this site, and 1\.0 GB for the syncer"):
         choose(2.1, syncer_needs=beside)
 
 
 def test_files_on_tmpfs_save_no_memory(choose: Choose) -> None:
     assert choose(5, is_tmpfs=True).copy_folder and not choose(4, is_tmpfs=True).copy_folder
-    with pytest.raises(JoinError, match=r"needs about 2\.6 GB.*TMPDIR would replace 1\.0 GB"):
+    with pytest.raises(JoinError, match=r"needs about 2\.7 GB.*TMPDIR would replace 1\.0 GB"):
         choose(2.1, is_tmpfs=True)
 
 

@@ -48,7 +48,8 @@ class Piece:
     flat_start: int | None = None
     """If `values` is only a range of the flattened block: the index at which the range begins."""
     is_embedding: bool = False
-    """Whether the tensor is an embedding table. A new model merges those with a different rule."""
+    """Whether the tensor is an embedding table. A new model merges those with a different rule.
+    The run follows its first site in this."""
     is_buffer: bool = False
     """Whether the tensor is a statistic that no optimizer trains, such as BatchNorm's running mean.
     Its copies may differ between processes."""
@@ -68,8 +69,8 @@ class SplitModel:
     """
 
     parts: Sequence[Piece | nn.Module]
-    """Pieces, or pipeline stages. A stage must use the whole model's names for its parameters. Only
-    the frozen parameters of stages are compared between sites."""
+    """Pieces, or the modules of pipeline stages. A stage must use the whole model's names for its
+    parameters. Only the frozen parameters of stages are compared between sites."""
     update_model: UpdateModel | None = None
     """Needed if the forward pass uses copies of the pieces, such as bf16 weights. After Atoll has
     written merged values, it calls this function in all processes together, with the same list of

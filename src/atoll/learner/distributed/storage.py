@@ -33,6 +33,8 @@ from atoll.tensors.needs import DISK_SHARE, Needs, process_needs
 
 ERROR = 0.15
 """How far the estimate of the memory may be off (`benchmarks/fits.py memory`)."""
+PROCESS_BYTES = 80_000_000
+"""What Atoll's threads and compiled kernels add to a process, whatever the model (measured)."""
 FEWEST_ROUNDS = 2
 """The rounds to assume for a run whose length in steps isn't known."""
 NO_COPY = (
@@ -117,7 +119,7 @@ def choose_storage(
 
 
 def _needs_of(model: ModelAccess, terms: RunTerms) -> Needs:
-    return process_needs(
+    needs = process_needs(
         num_owned=sum(portion.size for portion in chain.from_iterable(model.portions)),
         own_bytes=sum(model.pool.own_bytes),
         buffer_bytes=model.pool.buffer_bytes,
@@ -125,6 +127,7 @@ def _needs_of(model: ModelAccess, terms: RunTerms) -> Needs:
         has_gpu=model.side_stream is not None,
         codec=terms.uplink,
     )
+    return needs._replace(host=needs.host + PROCESS_BYTES)
 
 
 def _this_machine(ranks: Ranks | Alone, own: Needs) -> _Machine:

@@ -167,7 +167,7 @@ class Handlers:
         if run and _counts_steps_of_any_size(run):
             body["divide_batch"] = False  # a step with a smaller batch would still count in full
         body["is_guest"] = call.pass_.is_guest
-        if call.pass_.allows(Role.TRUSTED):
+        if call.pass_.allows(Role.LEARNER) and not call.pass_.is_guest:
             body["checksum_key"] = self._checksum_key
             if run:
                 blobs = self._context.log.blobs

@@ -8,7 +8,7 @@ from torch.distributed import checkpoint
 
 
 def losses_of(path):
-    model = tiny().model.build()
+    model = tiny().model.build().eval()
     model.init_weights(buffer_device=torch.device("cpu"))
     if path is not None and scoring.is_export(path):
         scoring.load_export(model, path)
