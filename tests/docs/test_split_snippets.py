@@ -48,7 +48,9 @@ assert master_norm.max() < 1 and torch.equal(model.norm.weight, master_norm.bflo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("islands", [{"run": {"budget_tokens": 400}}], indirect=True)
+@pytest.mark.parametrize(
+    "islands", [{"run": {"budget_tokens": 400}, "protocol": {"M": 1}}], indirect=True
+)
 @pytest.mark.parametrize(
     ("has", "trained", "after"),
     [

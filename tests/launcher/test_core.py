@@ -96,6 +96,12 @@ def test_site_that_cannot_start_ends_the_command(state: PartState) -> None:
     assert Fail("b") in Up("sites").see(UNREACHABLE_S + 1, status(), b=state)
 
 
+def test_refused_site_is_a_failed_start_even_if_the_syncer_hears_of_it_first() -> None:
+    up, suspended = Up("sites"), status("suspended", given_up=["a", "b"])
+    up.see(1, suspended, a=LOADING, b=LOADING)
+    assert Fail("b") in up.see(1, suspended, b=PartState("failed"))
+
+
 def test_site_that_fails_after_it_has_trained_is_shown_once_and_the_run_goes_on() -> None:
     up = Up("following")
     actions = up.see(1, status(), b=FAILED)

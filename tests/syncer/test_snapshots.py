@@ -274,7 +274,10 @@ def test_full_copy_is_written_once_it_pays_and_sooner_on_a_crowded_disk(
         assert site.chains()[0].full.version == num_rounds
 
 
-def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path: Path) -> None:
+def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "atoll.syncer")
     settings = settings_of(snapshot_every_merges=8, keep_snapshots=10**9)
     site = Site(tmp_path, replace(settings, tile_numel=256))
 
@@ -296,10 +299,8 @@ def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path:
         permanent = [kept for kept in service.driver.snapshots.store.newest.kept if kept.milestone]
         assert before[0] not in permanent and 1 < len(permanent) < len(before)
         assert used_bytes() < roomy_bytes
-        assert (
-            SNAPSHOT_DELETED.format(before[0].milestone)
-            in site.merger.client.http.status()["warnings"]
-        )
+        assert SNAPSHOT_DELETED.format(before[0].milestone) in caplog.text
+        assert not site.merger.client.http.status().get("warnings"), "the run fits"
     site.check(site.blobs)
 
 

@@ -248,7 +248,13 @@ class LaunchCore:
             elif name in fresh_parts:
                 yield from self._check_starting_site(name, now_s)
         has_ended_for_good = known.has_ended and not known.continues  # `--continue` reopens a run
-        if not self.awaited_sites or known.is_suspended or has_ended_for_good:
+        # A site that has given up before its first step has failed to start. The syncer may hear
+        # that first, and suspend the run, so wait until the site's own state says why.
+        is_failure_due = any(
+            name in self.awaited_sites for name in known.status.get("given_up", ())
+        )
+        is_suspended = known.is_suspended and not is_failure_due
+        if not self.awaited_sites or is_suspended or has_ended_for_good:
             self.stage = "following"
             self.awaited_sites = {}
             if self._training_changes:

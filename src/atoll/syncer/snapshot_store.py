@@ -101,7 +101,7 @@ class SnapshotStore:
         # If the milestones take too much of the disk, some lose their label and become ordinary.
         excess = excess_milestones(self._blobs, older_records, capture.snapshot.chains, free_bytes)
         for given_up in excess:
-            self._warn(SNAPSHOT_DELETED.format(given_up.milestone))
+            log.info(SNAPSHOT_DELETED.format(given_up.milestone))  # no warning: the run is fine
             older_records[older_records.index(given_up)] = replace(given_up, milestone="")
         return replace(capture.snapshot, kept=self.retention.kept([*older_records, own]))
 
