@@ -25,7 +25,7 @@ ifeq ($(MAKECMDGOALS)$(wildcard $(STAMP)),demo)
 STAMP := $(VENV)/.atoll-demo
 TOOLS :=
 endif
-EXTRAS := dev,browser,deepspeed,diffusers,docs,s3-server,hf,ignite,jax,lightning,plots,ray,sentences,trainers,webdataset
+EXTRAS := dev,browser,deepspeed,diffusers,docs,s3-server,hf,ignite,jax,lightning,notebook,plots,ray,sentences,trainers,webdataset
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000
@@ -158,7 +158,7 @@ test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
 	CI=true $(call recorded,$(PYTEST_FLAGS)) \
 		$(PARALLEL) -n 3 -m heavy tests/engines tests/scenarios/test_overnight.py \
-		tests/scenarios/test_rented_machines.py $(PYTEST_FLAGS)
+		tests/scenarios/test_rented_machines.py tests/docs/test_tutorial.py $(PYTEST_FLAGS)
 
 test-trainers: $(EXTRAS_STAMP)
 	@PYTHONPATH=tests:scripts $(call recorded,$(ROWS)) \
@@ -167,8 +167,10 @@ test-trainers: $(EXTRAS_STAMP)
 test-split: $(EXTRAS_STAMP)
 	$(PYTEST) -m heavy -rP tests/scenarios/test_split_models.py $(PYTEST_FLAGS)
 
-test-gpu: $(STAMP)
-	@$(BIN)/python scripts/gpu_report.py
+# The CUDA tests run even if the check has failed, because both belong into an issue.
+test-gpu: $(EXTRAS_STAMP)
+	@$(BIN)/atoll gpu-check; checked=$$?; \
+		$(PYTEST) -q --tb=short tests/learner/distributed/test_cuda.py && exit $$checked
 
 check: $(STAMP)
 	$(BIN)/ruff format --check .

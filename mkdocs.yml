@@ -1,6 +1,6 @@
 # The site. `make docs` builds it into build/site; every warning is an error.
 site_name: Atoll
-site_description: Train one model on machines in different places
+site_description: Train one model on several machines, without a fast network
 docs_dir: docs
 site_dir: build/site
 edit_uri: ""
@@ -63,30 +63,56 @@ plugins:
             signature_crossrefs: true
             line_length: 88
 nav:
-  - Guide:
-      - Start: README.md
-      - Start a whole run: docs/up.md
-      - Leave a run overnight: docs/overnight.md
-      - Everyday questions: docs/everyday.md
-      - What Atoll changes: docs/changes.md
-      - Your trainer: docs/trainers.md
-      - Your loop: docs/your-loop.md
-      - Split a model: docs/split-models.md
-      - An adapter: docs/adapters.md
-      - Start a run by hand: docs/by-hand.md
-      - Plan and operate a run: docs/running.md
-      - How a run ends: docs/contract.md
-      - When something fails: docs/failures.md
-      - Security: SECURITY.md
-      - How it works: docs/method.md
-      - Try your own method: docs/simulate.md
-      - Results: docs/results.md
-      - When to use something else: docs/alternatives.md
+  - Getting started:
+      - Atoll: README.md
+      - docs/getting-started/installation.md
+      - docs/getting-started/tutorial.md
+      - docs/getting-started/gpu-check.md
+      - docs/getting-started/faq.md
+      - docs/contents.md
+  - Guides:
+      - docs/guides/trainer.md
+      - docs/guides/own-loop.md
+      - docs/guides/remote-machines.md
+      - docs/guides/clusters.md
+      - docs/guides/multi-gpu.md
+      - docs/guides/split-models.md
+      - docs/guides/own-data.md
+      - docs/guides/spot-machines.md
+      - docs/guides/buckets.md
+      - docs/guides/run-file.md
+      - docs/guides/plan.md
+      - docs/guides/monitoring.md
+      - docs/guides/notifications.md
+      - docs/guides/download.md
+      - docs/guides/resume.md
+      - docs/guides/manual-start.md
+      - docs/guides/adapters.md
+      - docs/guides/simulate.md
+      - docs/guides/troubleshooting.md
+  - Concepts:
+      - docs/concepts/overview.md
+      - docs/concepts/fault-tolerance.md
+      - docs/concepts/method.md
+      - docs/concepts/results.md
+      - docs/concepts/alternatives.md
+      - SECURITY.md
   - Reference:
-      - Settings: docs/settings.md
-      - Commands: docs/commands.md
-      - Python: docs/python.md
-      - Changelog: CHANGELOG.md
+      - docs/reference/trainers.md
+      - docs/reference/batch-size.md
+      - docs/reference/learning-rate.md
+      - docs/reference/data.md
+      - docs/reference/saving.md
+      - docs/reference/launching.md
+      - docs/reference/outcomes.md
+      - docs/reference/resources.md
+      - docs/reference/syncer.md
+      - docs/reference/loops.md
+      - docs/reference/commands.md
+      - docs/reference/settings.md
+      - docs/reference/python.md
+      - docs/reference/glossary.md
+      - CHANGELOG.md
   - Contributing:
       - Setup and style: CONTRIBUTING.md
       - Architecture: docs/contributing/architecture.md

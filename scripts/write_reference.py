@@ -1,4 +1,4 @@
-"""Write the reference in docs/settings.md and docs/commands.md from the source.
+"""Write the reference in docs/reference/settings.md and docs/reference/commands.md from the source.
 
 A setting's text is its field's docstring, and a command's text is its help. Each generated part
 stands between `<!-- generated: NAME -->` and `<!-- end -->`. The rest of a page is written by hand.
@@ -23,7 +23,7 @@ from atoll.launcher.config.run_file import SYNCER_TABLES, TOP_LEVEL_KEYS, parse,
 from atoll.launcher.config.sites import LaunchTable, SiteTable
 from atoll.syncer.settings import SyncerSettings
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
+DOCS = Path(__file__).resolve().parent.parent / "docs" / "reference"
 REQUIRED = ("run", "name", "on")
 """Keys that have no default."""
 ONLY_FOR_ATOLL = "part"

@@ -129,7 +129,7 @@ def draw(job: dict[str, Any], thin: list[dict[str, float]]) -> None:
         left, right = figure.subplots(1, 2)
         draw_needed(left, job["systems"])
         draw_thin(right, thin, job["systems"]["decoupled"]["average"])
-        title = "5 billion parameters, 1 s a step, {datacenters} data centres, {precision}"
+        title = "5 billion parameters, 1 s per step, {datacenters} data centres, {precision}"
         figure.suptitle(title.format(**job), fontsize=13)
 
 

@@ -1,5 +1,5 @@
 """Trains a small GPT on the bytes of a text file with megatron-core. Each site may split the model
-in its own way. docs/split-models.md explains this example.
+in its own way. docs/guides/split-models.md explains this example.
 
     atoll up --name reef --gpus 2 --site 'ssh://me@box-a --tp 2' --site 'ssh://me@box-b --pp 2' \
         -- torchrun train.py text.txt

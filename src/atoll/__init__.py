@@ -51,7 +51,7 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.simulator.training.task import Curve as Curve
     from atoll.simulator.training.task import Task as Task
 
-__version__: Final = "0.6.0"
+__version__: Final = "0.7.0"
 
 _PUBLIC: Final[dict[str, str]] = {
     "Assignment": "atoll.core.job",

@@ -1,4 +1,4 @@
-"""Sites with their own classes, in different amounts. Prints a table in docs/results.md.
+"""Sites with their own classes, in different amounts. Prints a table in docs/concepts/results.md.
 
     python studies/own_data/classes.py [--write]
 

@@ -1,4 +1,4 @@
-"""Does every site's data count, whatever its speed? Prints a table in docs/results.md.
+"""Does every site's data count, whatever its speed? Prints a table in docs/concepts/results.md.
 
     python studies/own_data/study.py            do the runs that are missing, then print the table
     python studies/own_data/study.py --table    only print it

@@ -199,7 +199,7 @@ def test_finished_run_is_shown_even_if_another_has_its_port(tmp_path, capsys):
         capsys.readouterr()
         assert command("watch", over.root, "--once") == 0
         said = capsys.readouterr().out
-        assert "finished" in said and said.count("of what the sites trained") == 1
+        assert "finished" in said and said.count("of the sites' training") == 1
         assert command("down", "--only-stop", over.root) == 0
 
 

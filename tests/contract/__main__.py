@@ -1,4 +1,4 @@
-"""A swarm for jobs: random jobs, arrivals and faults, checked against docs/contract.md.
+"""A swarm for jobs: random jobs, arrivals and faults, checked against docs/reference/outcomes.md.
 
 PYTHONPATH=tests python -m contract --seeds 5000 --first 1000000
 PYTHONPATH=tests python -m contract --seeds 1 --first 17 --story

@@ -16,7 +16,7 @@ QUEUED = replace(HERE, comes_s=NEVER_S, is_queued=True)
 TRAINER = Case(0, "trainer", (HERE, HERE), epochs=1)
 SUSPENSIONS = {
     "it has waited 60 min for b": replace(TRAINER, way="marked", machines=(HERE, QUEUED)),
-    "the command has failed for good at a, b": replace(TRAINER, bug="always_crashes"),
+    "the command has failed permanently at a, b": replace(TRAINER, bug="always_crashes"),
     "without a forward pass": replace(TRAINER, faults=(Fault("pause", 0, 100, 2 * MAX_HELD_S),)),
     "the training loops have ended by themselves": replace(
         TRAINER, way="own_loop", machines=(HERE, replace(HERE, dataset=1, quits_at=0.25))

@@ -105,7 +105,11 @@ def test_rate_of_a_loop_follows_its_marks(marks: Placeholders, factor: float) ->
             "write --max_iters={length:250} --lr_decay_iters={length:250}",
         ),
         ("batch=16 trainer.epochs=4", 2, "write trainer.epochs={length:4}"),
-        ("--train.epochs 1 --train.global_batch_size 16", 2, "Mark its warm-up and its decay too"),
+        (
+            "--train.epochs 1 --train.global_batch_size 16",
+            2,
+            "Use placeholders for its warm-up and its decay too",
+        ),
     ],
 )
 def test_suggestions_use_the_commands_own_words(command: str, num_sites: int, advice: str) -> None:

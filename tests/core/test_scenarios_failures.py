@@ -1,4 +1,4 @@
-"""The failures of docs/failures.md in a simulated run, and what each costs.
+"""The failures of docs/concepts/fault-tolerance.md in a simulated run, and what each costs.
 
 The simulator also checks that no merge is lost or counted twice, and that learners see no version
 before it is durable.

@@ -25,7 +25,7 @@ from atoll.common.observe.status import Status
 from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.ports import free_port
 from cli.served import LIMIT_S
-from docs.test_pages import ROOT, blocks
+from docs.test_pages import ROOT, USER_PAGES, blocks
 from forked import Process
 
 NOT_RUN = {
@@ -37,8 +37,10 @@ NOT_RUN = {
 }
 """`test_pages.py` still checks the options of our own scripts and targets."""
 KEEP_RUNNING = ("syncer", "learner", "watch")
-BLOCKS = [each for each in blocks("sh") if each.page.parent in (ROOT, ROOT / "docs")]
-PAGES = sorted({each.page for each in BLOCKS if "atoll " in each.text})
+TUTORIAL = ROOT / "docs/getting-started/tutorial.md"
+"""`test_tutorial.py` runs that page on machines with SSH servers."""
+BLOCKS = [each for each in blocks("sh") if each.page in USER_PAGES]
+PAGES = sorted({each.page for each in BLOCKS if "atoll " in each.text} - {TUTORIAL})
 
 
 class Reader:
@@ -62,8 +64,10 @@ class Reader:
                 pass  # tests/launcher runs it with the real trainers
             case ["atoll", "up", *words]:  # tests/launcher and tests/engines start such runs
                 self._finish("up", "--print", *words)
-            case ["atoll", "logs" | "down" | "ls", *_]:
-                pass
+            case ["atoll", "logs" | "down" | "ls", *_] | ["atoll", "watch", _, "--site", *_]:
+                pass  # the same tests look after the runs that they have started
+            case ["atoll", "gpu-check"]:
+                pass  # tests/demo/gpu_check runs it
             case ["atoll", "plan" | "doctor", *_] as words:
                 self._finish(*words[1:])
             case ["atoll", "move", *_] as words:
@@ -173,8 +177,9 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
 
 
 def case(page: Path) -> object:
-    """The commands in running.md train for too long for CI."""
-    marks = [pytest.mark.extended] if page.name == "running.md" else []
+    """The commands on some pages train or simulate for too long for CI."""
+    is_long = page.name in ("download.md", "plan.md", "syncer.md", "gpu-check.md")
+    marks = [pytest.mark.extended] if is_long else []
     return pytest.param(page, id=page.name, marks=marks)
 
 

@@ -40,16 +40,21 @@ from atoll.learner.unedited.boot import sitecustomize
 from cli.served import served
 
 ROOT = Path(__file__).resolve().parents[2]
+SECTIONS = ("getting-started", "guides", "concepts", "reference")
+USER_PAGES = [
+    *(ROOT / name for name in ("README.md", "SECURITY.md")),
+    *sorted(page for name in SECTIONS for page in (ROOT / "docs" / name).glob("*.md")),
+]
 PAGES = [
-    *(ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md")),
-    *sorted((ROOT / "docs").glob("*.md")),
+    *USER_PAGES,
+    ROOT / "CONTRIBUTING.md",
     *sorted((ROOT / "docs/contributing").glob("*.md")),
     *sorted((ROOT / "studies").rglob("*.md")),
 ]
 PAGES.remove(ROOT / "docs/contributing/map.md")  # docstrings
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 FROM_ATOLL = r"from (atoll[\w.]*) import (\w+)"
-OF_OTHERS = {"for", "hf", "python3"}
+OF_OTHERS = {"for", "hf", "python3", "ssh"}
 """Commands whose options aren't ours."""
 
 
@@ -92,8 +97,17 @@ def test_reference_is_up_to_date() -> None:
         assert page.read_text(encoding="utf-8") == text, "run python scripts/write_reference.py"
 
 
+def test_every_page_is_in_the_navigation_and_the_contents() -> None:
+    navigation, contents = (
+        (ROOT / name).read_text() for name in ("mkdocs.yml", "docs/contents.md")
+    )
+    for page in USER_PAGES[2:]:
+        name = f"{page.parent.name}/{page.name}"
+        assert name in navigation and name in contents
+
+
 def test_reference_lists_and_explains_exactly_the_public_names() -> None:
-    page = (ROOT / "docs/python.md").read_text()
+    page = (ROOT / "docs/reference/python.md").read_text()
     listed = set(re.findall(r"`(atoll\.[\w.]+)`", page.partition("\n## ")[0]))
     of_adapters = {name for name in listed if name.startswith("atoll.integrations.")}
     assert listed - of_adapters == {f"atoll.{name}" for name in atoll._PUBLIC}
@@ -109,10 +123,10 @@ def test_type_checkers_see_the_same_public_names() -> None:
 
 
 def test_guides_and_examples_only_use_public_names() -> None:
-    reference = ROOT / "docs/python.md"
+    reference = ROOT / "docs/reference/python.md"
     listed = set(re.findall(r"`(atoll\.[\w.]+)`", reference.read_text()))
     used = set()
-    for file in {ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/**/*.py")}:
+    for file in {*USER_PAGES, *ROOT.glob("examples/**/*.py")}:
         text = "" if file == reference else file.read_text()
         used |= {f"{module}.{name}" for module, name in re.findall(FROM_ATOLL, text)}
         used |= set(re.findall(r"\batoll\.[\w.]+(?=\()", text))
@@ -122,7 +136,7 @@ def test_guides_and_examples_only_use_public_names() -> None:
 def test_every_public_member_of_a_learner_is_in_the_reference() -> None:
     attributes = re.findall(r"self\.(\w+) = ", inspect.getsource(Learner))
     public = {name for name in [*vars(Learner), *attributes] if not name.startswith("_")}
-    page = (ROOT / "docs/python.md").read_text()
+    page = (ROOT / "docs/reference/python.md").read_text()
     lists = re.findall(r"learner\.Learner\n.*?members: \[(.*?)\]", page, re.DOTALL)
     assert public == {name for listed in lists for name in listed.split(", ")}
 
@@ -232,8 +246,9 @@ def given() -> dict[str, Any]:
     return names
 
 
-SNIPPETS = [block for block in blocks("python") if block.page.name != "split-models.md"]
-"""That page needs several processes: see `test_split_snippets.py`."""
+OWN_TESTS = ("split-models.md", "tutorial.md")
+"""See `test_split_snippets.py` and `test_tutorial.py`."""
+SNIPPETS = [block for block in blocks("python") if block.page.name not in OWN_TESTS]
 
 
 def snippets_of(page: Path) -> object:

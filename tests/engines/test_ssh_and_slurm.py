@@ -99,7 +99,10 @@ def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: 
     user.laptop.run("rm -r reef/.atoll")
     others = user.atoll("down reef --site ssh://a", 2).rpartition("this command: ")[2]
     said = user.atoll(f"down reef --site ssh://a {others}")
-    assert "the model is in reef-model, and verified" in said and "can't switch off ssh://" in said
+    assert (
+        "the model is in reef-model, and has been verified" in said
+        and "can't shut down ssh://" in said
+    )
     assert user.has_learned()
     assert_nothing_is_left(user)
     assert a.run("cat .ssh/authorized_keys") == keys
@@ -145,7 +148,7 @@ def test_ctrl_c_only_detaches_and_a_site_without_its_syncer_ends(user: User) -> 
         assert any("b has joined" in line for line in process.stderr)
         assert "run 'reef'" in user.atoll("watch reef --once")
         user.laptop.run("pkill -INT -x atoll")
-        assert "goes on at the other sites" in process.stderr.read()
+        assert "continues at the other sites" in process.stderr.read()
     assert_clean(user.laptop)
     merged = user.status()["merged"]
     wait_until(lambda: user.status()["merged"] > merged, "more merges")
@@ -215,8 +218,8 @@ def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
     wait_until(lambda: user.status()["merged_steps"] > 1500, "half of the run")
     user.lab["a"].root("pkill -KILL -u u; sleep 1; rm -rf /home/u/.atoll")
     said = up("--continue --rescue", 3000, patience=0, rate=0)  # it mustn't learn the task again
-    assert 25 < int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
-    assert "the run's data is trained" in said
+    assert 25 < int(said.partition("continues from reef-rescued, at ")[2].partition("%")[0]) < 100
+    assert "all of the run's data has been trained on" in said
 
     user.lab["a"].root("rm -rf /home/u/.atoll")
     assert "using the copy that b saved" in user.atoll("down reef")

@@ -1,4 +1,4 @@
-"""docs/contract.md with real processes. The runs' own limits turn hours into seconds."""
+"""docs/reference/outcomes.md with real processes. The runs' own limits turn hours into seconds."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ HEALTHY: Any = {"health": {"state": "healthy", "progress": 0.2}, "account": {"at
     [
         ({"b": RUNNING}, "If ssh://a is gone for good, leave it out and REPEAT", True),
         ({"b": RUNNING, "syncer": PartState("failed")}, "has stopped", True),
-        ({"b": RUNNING, "syncer": RESTARTING}, "being started again", False),
+        ({"b": RUNNING, "syncer": RESTARTING}, "restarting", False),
     ],
 )
 def test_old_status_is_unknown_since_the_last_news_at_any_site(

@@ -19,7 +19,7 @@ def test_crash_is_the_scripts_own_and_not_its_launchers_or_the_next_start() -> N
     own = [f"[rank0]: {TRACEBACK}:", '[rank0]:   File "train.py"', "[rank0]: KeyError: 'label'"]
     torchrun = [f"{TRACEBACK}:", "  File run.py", "errors.ChildFailedError:", *["report"] * 40]
     accelerate = [f"{TRACEBACK}:", "subprocess.CalledProcessError: returned 1"]
-    later = [f"12:00 WARNING {WHY}; starting it again in 1 s", *["loading"] * 100]
+    later = [f"12:00 WARNING {WHY}; restarting it in 1 s", *["loading"] * 100]
     assert crash_excerpt("\n".join([*own, *torchrun, *accelerate, *later]), WHY).splitlines() == own
 
 
@@ -45,7 +45,7 @@ def test_crash_names_the_signal_that_only_the_launcher_has_seen(report: str) -> 
 
 
 def test_last_lines_are_not_those_of_an_earlier_crash() -> None:
-    log = f"KeyError: 'label'\n12:00 WARNING {WHY}; starting it again in 1 s\naccuracy 0.9\n"
+    log = f"KeyError: 'label'\n12:00 WARNING {WHY}; restarting it in 1 s\naccuracy 0.9\n"
     assert last_command_lines(log) == "accuracy 0.9"
 
 

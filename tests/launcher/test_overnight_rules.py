@@ -96,7 +96,7 @@ def test_rescue_takes_the_newest_of_several_copies(tmp_path: Path) -> None:
 
 
 def test_site_that_keeps_crashing_shows_its_latest_error() -> None:
-    log = "OSError: old\nstarting it again\nTraceback:\n  x\nEOFError: half a file\n"
+    log = "OSError: old\nrestarting it\nTraceback:\n  x\nEOFError: half a file\n"
     log += "torch.distributed.ChildFailedError: \nbye\n"
     node = NodeState("restarting", num_crashes=2, last_error=last_error_in(log))
     status = cast(Status, {"health": {"why": ""}, "missing": ["a"]})

@@ -96,7 +96,7 @@ def error_of_model() -> float:
 
 
 def test_first_example_of_the_docs_trains_a_model(capsys: pytest.CaptureFixture[str]) -> None:
-    first = next(each for each in blocks("sh") if each.page.name == "up.md")
+    first = next(each for each in blocks("sh") if each.page.name == "own-loop.md")
     up, down = (shlex.split(line)[1:] for line in first.text.splitlines())
     Path("train.py").write_text(script_with_loader(300))
     assert command(*up) == 0
@@ -316,7 +316,7 @@ def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFi
     Path("train.py").write_text(Path("train.py").read_text().replace("0.02", "0.0"))
     assert command(*up, "--rescue", "--continue", "--", "python", "train.py") == 0
     said = " ".join(capsys.readouterr().err.split())
-    assert 25 <= int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
+    assert 25 <= int(said.partition("continues from reef-rescued, at ")[2].partition("%")[0]) < 100
     last = load_status(RunFolder(RUN).blobs())
     assert last["merged_steps"] >= last["budget_steps"] == 2000
     assert last["learners"]["here"]["step"] < 1700
@@ -372,7 +372,7 @@ def test_site_that_is_still_loading_at_the_end_stops_without_up() -> None:
     assert command(*up, "--", "python", "train.py") == 0
     Path("slow-here-2").touch()
     os.kill(pid_of(status()["learners"]["here-2"]), signal.SIGKILL)
-    wait_until(lambda: "starting it again" in (RUN / "logs/here-2.log").read_text())
+    wait_until(lambda: "restarting it" in (RUN / "logs/here-2.log").read_text())
     ask_to_stop(invite_at(RUN))
     wait_until(lambda: Here("here", "reef", RunFolder(RUN)).states()["here-2"].phase == "over")
     assert command("down", "reef", "--discard") == 0

@@ -723,7 +723,7 @@ def test_progress_never_falls_and_reaches_1_only_at_the_end(
     assert learner.progress == pytest.approx((0.5 + own) / (1 + own))
     assert factor(0) == pytest.approx(1 - learner.progress)
     steps_until(learner, lambda: learner.progress > 0.9)
-    assert learner.progress < 1.0, "it is cut off, and the run goes on"
+    assert learner.progress < 1.0, "it is cut off, and the run continues"
     syncer.say(merged=410, done=0.45, step_share=0.0)  # another site has died
     steps_until(learner, lambda: not learner._runtime.unmerged_share)
     assert learner.progress > 0.9

@@ -39,7 +39,7 @@ BOOT = f"""
     {SSHD} -E "$0/sshd.log" -oUsePAM=no -oStrictModes=no -oPidFile=none
     echo booted; exec bash -c 'while read -r _; do :; done; :'
 """
-NAMES = ("laptop", "a", "b", "c", "d", "e", "f", "bucket", "laptop2")
+NAMES = ("laptop", "a", "b", "c", "d", "e", "f", "bucket", "laptop2", "box-a", "box-b")
 
 
 def address_of(name: str) -> str:

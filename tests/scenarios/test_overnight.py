@@ -228,7 +228,7 @@ def test_machine_is_switched_off_once_it_is_safe_and_two_laptops_start_one_run(
         assert idle["b"]["is_safe_to_switch_off"] and len(events(lab, "ended")) == 1
         lab.vanish("b")
         said = lab.atoll("down reef")
-        assert "ssh://root@b doesn't answer, but has nothing to fetch" in said
+        assert "ssh://root@b doesn't answer, but has no files to download" in said
         assert_is_one_machines_model(lab)
         lab.boot("b")
         lab.set_online("b", True)

@@ -109,8 +109,8 @@ def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab
     assert "add --rescue" in lab.atoll(up(lab, "b c", "--continue"), 2)
     said = answering_yes(lab, up(lab, "b c"))
     assert said.count("Go on?") == 1 and "the optimizers' states" in said
-    assert re.search(r"goes on from reef-rescued, at [56]\d%", said)
-    assert "is merged as a new model" in said and "warns" not in said
+    assert re.search(r"continues from reef-rescued, at [56]\d%", said)
+    assert "merges the model as a new model" in said and "warns" not in said
     shares = re.findall(r"([abc]) (\d+)% of the training", said.rpartition("finished:")[2])
     assert {name: int(share) for name, share in shares} == pytest.approx(
         {"a": 30, "b": 50, "c": 20}, abs=12
@@ -124,7 +124,7 @@ def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab
     assert lab.run("b", installed) == environment
 
     # The machine comes back too late. Its syncer's model is no longer the run's.
-    assert re.search(r"switch off [^ ]+, [^ ]+, ssh://root@a", said)
+    assert re.search(r"shut down [^ ]+, [^ ]+, ssh://root@a", said)
     lab.boot("a")
     lab.set_online("a", True)
     places = "--site ssh://root@a --site ssh://root@b"

@@ -245,4 +245,4 @@ def test_megatron_without_its_pieces_is_stopped(
     megatron: Lab, mode: str, options: str, says: str
 ) -> None:
     said = megatron.train("pair", [megatron_command(options)], code=2, MODE=mode)
-    assert says in said and "docs/split-models.md" in said
+    assert says in said and "docs/guides/split-models.md" in said

@@ -159,7 +159,7 @@ def test_run_that_diverges_or_loses_all_sites_ends_and_says_so() -> None:
     run = atoll.simulate(task, 2)
     assert math.isnan(run.curve.score) and "diverged" in run.why
     run = atoll.simulate(SHORT, [SimulatedSite(failures=[Failure("killed", 50)])])
-    assert run.curve.steps[-1] == 5 and "can't go on" in run.why
+    assert run.curve.steps[-1] == 5 and "can't continue" in run.why
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The failures in docs/failures.md, in a run with real processes and their supervisor.
+"""The failures in docs/concepts/fault-tolerance.md, with real processes and their supervisor.
 
 All tests share one run. Each causes a failure and waits until the run has recovered. At the end,
 the tapes of the whole run are verified.

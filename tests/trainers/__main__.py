@@ -5,7 +5,7 @@
     inputs.py          makes the tiny models and the data
     play.py            runs it, while `inside/probe.py` notes what the models receive
     verdict.py         compares the two runs
-    table.py           writes the tables in docs/trainers.md and the README
+    table.py           writes the tables in docs/reference/trainers.md and the README
 
 The exit code is 1 unless every row ends as its `row.toml` expects.
 """

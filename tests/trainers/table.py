@@ -1,4 +1,4 @@
-"""The two tables in docs/trainers.md, and the brief one in the README.
+"""The two tables in docs/reference/trainers.md, and the brief one in the README.
 
 Each run of a row is recorded in `runs.json`, and replaces the row's line in the first two tables.
 That line has the range of all its runs with this version. The third table is made from the first.
@@ -19,7 +19,7 @@ from trainers.verdict import Alone, Together, judge, share_of_different
 if TYPE_CHECKING:  # it needs the extras, and the test of the README has none
     from trainers.play import Player
 
-PAGE = HERE.parents[1] / "docs" / "trainers.md"
+PAGE = HERE.parents[1] / "docs" / "reference" / "trainers.md"
 README = HERE.parents[1] / "README.md"
 RUNS = HERE / "runs.json"
 RESULTS = (

@@ -79,7 +79,7 @@ def test_table_has_the_range_of_all_runs_and_the_worst_result() -> None:
 
 
 def test_every_row_is_pinned_and_in_the_table() -> None:
-    page = (HERE.parents[1] / "docs/trainers.md").read_text().replace("**", "")
+    page = (HERE.parents[1] / "docs/reference/trainers.md").read_text().replace("**", "")
     for row in all_rows():
         assert row.pins.exists() and row.scorer.exists()
         assert row.num_seeds or f"| {row.title} | {row.expected}" in page

@@ -40,22 +40,23 @@ from atoll.errors import is_temporary
 GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
         "demo": "Train at three sites, kill one, and watch the run recover.",
-        "up": "Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.",
+        "up": "Start training: locally, over SSH, or on Slurm, Kubernetes, Ray or a cloud.",
         "ls": "List the runs in this folder, and what is still running.",
         "watch": "Show how a run is doing, and what to do if something is wrong.",
         "logs": "Show the output of a site or syncer that `atoll up` has started.",
         "down": "End a run, download its model and files, and clean up.",
     },
-    "Start each part yourself": {
+    "Start a run manually": {
         "init": "Prepare a run: run file, certificates, invite.",
         "syncer": "Start a run's syncer.",
-        "run": "Make a training command one site of a run, without changing it.",
+        "run": "Run an unmodified training command as one site of a run.",
         "invite": "Write an invite for a single site.",
         "export": "Save the merged model in a folder that from_pretrained can load.",
     },
     "Before a run": {
-        "plan": "Predict what a run will do on your links, and what it will cost.",
+        "plan": "Estimate a run's time, bandwidth, memory and cost.",
         "doctor": "Check whether this machine is ready.",
+        "gpu-check": "Test Atoll on this machine's GPUs, and print a report for an issue.",
     },
     "When something goes wrong": {
         "remove": "Continue without a site that won't come back, or revoke its invites.",
@@ -144,7 +145,7 @@ class _CommandWithTrainingCommand(TyperCommand):
 def build_app(arguments: Sequence[str]) -> typer.Typer:
     """Build the typer application. Only the command named in `arguments` is imported."""
     app = typer.Typer(
-        help="Train one model on machines in different places.",
+        help="Train one model on several machines, without a fast network.",
         no_args_is_help=True,
         add_completion=False,
         context_settings={"help_option_names": ["-h", "--help"]},
@@ -172,6 +173,7 @@ def _help_of(function: Callable[..., Any]) -> str:
 
 def load(name: str) -> Callable[..., Any]:
     """Import a command's module, and return its function."""
+    name = name.replace("-", "_")
     command: Callable[..., Any] = getattr(importlib.import_module(f"atoll.cli.{name}"), name)
     return command
 

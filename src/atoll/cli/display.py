@@ -197,7 +197,7 @@ def _site_lines(progress: Progress) -> list[str]:
         if account.share_of(name):
             words.append(f"{account.share_of(name):4.0%} of the training")
         if learner.get("step_s") and learner["state"] != AWAY:
-            words.append(f"{learner['step_s']:.2f} s a step")
+            words.append(f"{learner['step_s']:.2f} s per step")
             if "loss" in learner["figures"]:  # the metrics that its trainer reports
                 words.append(f"loss {learner['figures']['loss']:.4g}")
         lines.append("  ".join(words))
@@ -226,7 +226,7 @@ def show_run(
 
     If `to_open` is given, its dashboard is opened in a browser as soon as it is available.
     """
-    with _stopped_by_sigterm(), closing(updates), RunDisplay() as display:
+    with stopped_by_sigterm(), closing(updates), RunDisplay() as display:
         for progress in updates:
             if to_open is not None and to_open.dashboard:
                 webbrowser.open(to_open.dashboard)
@@ -239,7 +239,7 @@ def show_run(
 
 
 @contextmanager
-def _stopped_by_sigterm() -> Iterator[None]:
+def stopped_by_sigterm() -> Iterator[None]:
     """Make SIGTERM end this command cleanly, as Ctrl-C does. A second SIGTERM is ignored."""
 
     def stop(number: int, _: FrameType | None) -> NoReturn:

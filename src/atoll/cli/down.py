@@ -49,7 +49,7 @@ def down(
     partial: Annotated[bool, typer.Option("--partial", help="As in `atoll export`.")] = False,
     fp32: Annotated[bool, typer.Option("--fp32", help="As in `atoll export`.")] = False,
     discard: Annotated[
-        bool, typer.Option("--discard", help="Download nothing. The model is lost for good.")
+        bool, typer.Option("--discard", help="Download nothing. The model is lost.")
     ] = False,
     only_stop: Annotated[
         bool, typer.Option("--only-stop", help="End the run, but download and delete nothing.")
@@ -72,7 +72,7 @@ def down(
     """
     options = ExportOptions(out, base, partial, fp32)
     if only_stop and (discard or options != ExportOptions()):
-        raise SettingsError("--only-stop fetches and deletes nothing: remove the other options")
+        raise SettingsError("--only-stop downloads and deletes nothing: remove the other options")
     if Path(run).suffix == ".invite" and Path(run).is_file():
         if not only_stop:
             raise SettingsError("an invite can only end a run: add --only-stop, or pass its folder")
@@ -126,7 +126,7 @@ def take_down(run: FoundRun, options: ExportOptions, discards: bool, as_json: bo
         _print_results(teardown, discards)
         if rented:
             names = ", ".join(rented)
-            print(f"Atoll can't switch off {names}: end any rental yourself")
+            print(f"Atoll can't shut down {names}: if they are rented, release them yourself")
     if teardown.problems or run.failed_places:
         raise typer.Exit(1)
 
@@ -169,8 +169,8 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     for line in summary_lines(teardown.status, best_checkpoint=teardown.best_checkpoint):
         print(line)
     if teardown.model:
-        is_last = "" if teardown.problems else ". It is the run's last one"
-        print(f"the model is in {teardown.model}, and verified{is_last}")
+        is_last = "" if teardown.problems else ". It is the run's last model"
+        print(f"the model is in {teardown.model}, and has been verified{is_last}")
         print(f"  it has {teardown.training_in_model}")
         if teardown.is_partial:
             print(
@@ -193,7 +193,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     if run.failed_places and run.folder.root.exists():
         warn(f"if those machines are gone for good, delete {run.folder.root}")
     if not (teardown.problems or run.failed_places):
-        print(f"run {run.name!r} is down" + (", and nothing was fetched" if discards else ""))
+        print(f"run {run.name!r} is down" + (", and nothing was downloaded" if discards else ""))
 
 
 def _warn_of_failed_places(run: FoundRun) -> None:

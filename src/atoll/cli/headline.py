@@ -141,7 +141,7 @@ def _site_and_cost_lines(account: Account) -> list[str]:
 
 def _share_in_model(status: Status) -> str:
     """A sentence that says how much of the sites' training is in the model."""
-    text = f"{share_merged(status)} of what the sites trained is in the model"
+    text = f"{share_merged(status)} of the sites' training is in the model"
     # "epoch" counts the syncer's starts. If the syncer has restarted, some training from just
     # before that may never have been reported.
     is_exact = status.get("epoch", 1) == 1
@@ -216,7 +216,7 @@ def _work_so_far(status: Status) -> str:
     """How much was trained: in tokens if the run's budget is in tokens, otherwise in steps."""
     if status.get("budget_steps") or status.get("length") == "unknown":
         steps = status["merged_steps"]
-        share = f", {share_merged(status)} of those trained" if steps else ""
+        share = f", {share_merged(status)} of all trained steps" if steps else ""
         return f"{short_count(steps)} steps merged{share}"
     tokens_per_s = short_count(round(status["health"]["tokens_per_s"]))
     return (

@@ -27,7 +27,7 @@ from atoll.launcher.config.template import PORT, run_file_text
 HOW_TO_JOIN = """
   atoll run --invite {invite} --name site-a -- YOUR TRAINING COMMAND
 
-docs/trainers.md has recipes. To join from a script of your own instead, see docs/your-loop.md."""
+See docs/guides/trainer.md for existing trainers, and docs/guides/own-loop.md for your own loop."""
 
 
 def init(

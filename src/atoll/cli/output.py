@@ -63,10 +63,17 @@ RunDir = Annotated[
 ]
 SitePlaces = Annotated[
     list[str] | None,
-    typer.Option("--site", metavar="PLACE", help="Where the run is, if you started it elsewhere."),
+    typer.Option(
+        "--site",
+        metavar="PLACE",
+        help="The syncer's machine, if you started the run from another computer.",
+    ),
 ]
 RunStore = Annotated[
-    str, typer.Option("--at", metavar="STORE", help="With --site: the run's own --at, if any.")
+    str,
+    typer.Option(
+        "--at", metavar="STORE", help="With --site: the run's bucket or shared folder, if any."
+    ),
 ]
 AcceptsHostKeys = Annotated[
     bool, typer.Option("--accept-host-keys", help="Trust new SSH host keys without asking.")

@@ -90,7 +90,7 @@ def plan(
     ] = 1,
     as_json: AsJson = False,
 ) -> None:
-    """Predict what a run will do on your links, and what it will cost."""
+    """Estimate a run's time, bandwidth, memory and cost."""
     if description is not None:
         _refuse_options(description, context)
         # The argument may also be a run's name or folder.

@@ -147,7 +147,9 @@ def _other_rounds_row(predicted: Prediction) -> Row:
     losses = " / ".join(map(str, ROUND_TRIALS.values()))
     needs = ", ".join(map(shown_speed, speeds_mbit_s))
     result = f"left our small model {losses}% above one machine's loss at eight sites"
-    return Row("other rounds", f"{steps} steps", f"need {needs}, and {result} (docs/results.md)")
+    return Row(
+        "other rounds", f"{steps} steps", f"need {needs}, and {result} (docs/concepts/results.md)"
+    )
 
 
 def _time_and_cost_rows(predicted: Prediction) -> list[Row]:

@@ -74,7 +74,7 @@ def run(
     wait_for_optimizer: WaitsForOptimizer = False,
     as_json: AsJson = False,
 ) -> None:
-    """Make a training command one site of a run, without changing it.
+    """Run an unmodified training command as one site of a run.
 
     For example: `atoll run --invite run.invite --name site-a -- trl sft --config sft.yaml`
 

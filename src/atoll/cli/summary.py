@@ -57,8 +57,8 @@ class RunSummary:
     run: str
     """The run's name."""
     state: str
-    """The [verdict](running.md#watch-it): `starting`, `healthy`, `degraded`, `stopped`, `ending`,
-    `finished`, `incomplete`, `suspended` or `unknown`."""
+    """The [run's state](glossary.md#run-states): `starting`, `healthy`, `degraded`, `stopped`,
+    `ending`, `finished`, `incomplete`, `suspended` or `unknown`."""
     why: str | None
     """The reason for `state`, and what to do. This text is for people, and may change."""
     answers: bool
@@ -94,11 +94,11 @@ class RunSummary:
     cost: float | None
     """What the run has cost, by the prices in its run file."""
     changes: list[str]
-    """What Atoll [changes](changes.md) in the training, in sentences."""
+    """What Atoll [changes](../concepts/overview.md) in the training, in sentences."""
     findings: list[str]
     """How many samples each site has trained on, and whether batches differ, in sentences."""
     warnings: list[str]
-    """Problems that don't change the verdict, in sentences."""
+    """Problems that don't change `state`, in sentences."""
     missing: list[str]
     """The names of the sites that the run is waiting for."""
     sites: dict[str, SiteSummary]

@@ -50,10 +50,12 @@ def up(
         typer.Option(
             "--site",
             metavar="PLACE",
-            help="here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
-            "ray://HEAD or sky://CLOUD, or a command such as 'ssh -p 2222 me@box -i key'. Repeat "
-            "it for each site. Arguments after the place are added to that site's command, such as "
-            "a smaller batch size: --site 'PLACE ARGS'.",
+            help=(
+                "here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
+                "ray://HEAD or sky://CLOUD, or a command such as 'ssh -p 2222 me@box -i key'. "
+                "Repeat it for each site. Arguments after the location are added to that site's "
+                "command, such as a smaller batch size: --site 'PLACE ARGS'."
+            ),
         ),
     ] = None,
     name: Annotated[str, typer.Option(help="The run's name. Default: this folder's name.")] = "",
@@ -100,11 +102,11 @@ def up(
         typer.Option(
             "--job",
             metavar="KEY=VALUE",
-            help="Correct a guess about the training, as in training=supervised.",
+            help="Override what Atoll detects, as in training=supervised.",
         ),
     ] = None,
     setup: Annotated[
-        str, typer.Option(metavar="CODE", help="Bash code that installs or activates everything.")
+        str, typer.Option(metavar="CODE", help="Bash code that prepares each site's environment.")
     ] = "",
     secrets: Annotated[
         list[str] | None,
@@ -146,13 +148,13 @@ def up(
         bool,
         typer.Option(
             "--rescue",
-            help="If the syncer's machine or disk is gone, give it up, and go on from a site's "
+            help="If the syncer's machine or disk is gone, give it up, and continue from a site's "
             "copy of the model.",
         ),
     ] = False,
     accepts_host_keys: AcceptsHostKeys = False,
     is_new: Annotated[
-        bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start over.")
+        bool, typer.Option("--new", help="Download and remove the current run, and start over.")
     ] = False,
     reinvited: Annotated[
         list[str] | None,
@@ -161,7 +163,7 @@ def up(
     as_json: JsonLines = False,
     opens: OpensDashboard = False,
 ) -> None:
-    """Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.
+    """Start training: locally, over SSH, or on Slurm, Kubernetes, Ray or a cloud.
 
     For example:
     `atoll up --site ssh://me@box --site slurm://me@login/gpu -- trl sft --config sft.yaml`

@@ -129,7 +129,7 @@ def _ask_whether_to_continue(name: str, changes: list[str]) -> EarlierRunChoice:
             "fetch its model and start a new run"
         )
     print(text, file=sys.stderr)
-    question = "[c]ontinue its model with these changes, or fetch it and start a [n]ew run?"
+    question = "[c]ontinue its model with these changes, or download it and start a [n]ew run?"
     answer = ""
     while answer not in ("c", "n"):
         answer = typer.prompt(question, err=True).lower()[:1]

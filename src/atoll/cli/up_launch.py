@@ -57,11 +57,11 @@ def _explain_interruption(launch: Launch) -> None:
     name, known, commands = launch.name, launch.known, _next_commands(launch)
     is_syncer_starting = launch.core.stage == "syncer"  # the sites are only started after it
     if known.has_ended:
-        warn(f"run {name!r} is over. To fetch its model: {commands.down}")
+        warn(f"run {name!r} is over. To download its model: {commands.down}")
     elif is_syncer_starting:
         warn(f"run {name!r} isn't up yet, and nothing is lost: {REPEAT} to continue")
     else:
-        what = "goes on at the other sites" if known.has_remote_parts else "is stopped"
+        what = "continues at the other sites" if known.has_remote_parts else "is stopped"
         warn(f"run {name!r} {what}; {commands.advice()}")
     local_states = launch.places[HERE].states()
     warn_of_unfinished_commands([site for site, state in local_states.items() if state.is_cut_off])

@@ -30,7 +30,7 @@ class NextCommands(NamedTuple):
 
     def advice(self) -> str:
         """What the user can do about a run that hasn't ended."""
-        return f"{self.repeat} to see it again. To fetch the model and clean up: {self.down}"
+        return f"{self.repeat} to see it again. To download the model and clean up: {self.down}"
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ def _print_suspended(result: UpResult) -> None:
     print(f"to end it with its current model: {result.commands.down}")
     if result.rented_places:
         rented = ", ".join(result.rented_places)
-        print(f"Atoll can't switch off {rented}, so they may still cost money")
+        print(f"Atoll can't shut down {rented}, so they may still cost money")
 
 
 def _print_ended(result: UpResult) -> None:

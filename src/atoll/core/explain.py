@@ -105,7 +105,7 @@ def explain(problem: problems.Problem, to: Audience) -> str:
             text = f"waiting for {enumerated(sites)} to train the rest"
             if is_merging_paused:
                 text = f"merging is paused, because the data of {enumerated(sites)} is missing"
-            fix = f"; to go on without it: {_remove(sites[0], to)}" if can_remove else ""
+            fix = f"; to continue without it: {_remove(sites[0], to)}" if can_remove else ""
             return f"{text}. In {duration(left_s)} the run is suspended{fix}"
         case problems.AllLoopsEnded():
             return (
@@ -165,7 +165,7 @@ def _set_data(value: str, to: Audience) -> str:
 def _allow_duplicate_work(to: Audience) -> str:
     """How to let the sites train even though they repeat each other's work."""
     setting = "allow_duplicate_work = true under [run]"
-    return "To go on regardless, " + to.choose(
+    return "To continue anyway, " + to.choose(
         up=f"add --allow-duplicate-work (in a run file: {setting})",
         by_hand=f"set {setting}, and restart the syncer",
     )

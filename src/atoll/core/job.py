@@ -23,7 +23,7 @@ The user can also divide the work with *placeholders* in a site's command, which
 before the script starts: `{batch:N}` with a smaller batch size, and `{length:N}` with a shorter
 length. The job then has these divided numbers.
 
-The syncer adds what changes while the run goes on: the factor for the learning rate
+The syncer adds what changes while the run continues: the factor for the learning rate
 (`workload/learning_rate.py`), a loop's slice (`workload/slices.py`), and which samples a site reads
 (`workload/leases.py`).
 """
@@ -182,7 +182,7 @@ class RunRules:
     """What `assign` has to know about a run."""
 
     num_sites: int = 1
-    """How many sites the run began with."""
+    """How many sites the run started with."""
     divide_batch: bool = True
     """The run file's `divide_batch` setting."""
     has_length: bool = False

@@ -2,7 +2,7 @@
 
 An *unedited loop* is a training script that has no calls to Atoll, so that Atoll has to work out
 its model, data and length by itself. The defaults leave those guesses as they are. The fields'
-docstrings become part of docs/settings.md.
+docstrings become part of docs/reference/settings.md.
 """
 
 from __future__ import annotations

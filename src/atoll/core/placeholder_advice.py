@@ -86,8 +86,8 @@ def for_loop(words: Sequence[str], num_sites: int) -> str:
     lengths = steps or [option for option in long_enough if EPOCHS.fullmatch(option.name)]
     if not lengths:
         return (
-            "Give the command its number of steps, and mark that, as in --max_steps {length:2000}. "
-            "Mark its warm-up and its decay too"
+            "Give the command its number of steps as a placeholder, as in --max_steps "
+            "{length:2000}. Use placeholders for its warm-up and its decay too"
         )
     # In a loop that counts epochs, a smaller batch only makes more steps, so leave the batch alone.
     batch = _best_batch(options, num_sites) if steps else None

@@ -153,5 +153,5 @@ def _check_all_have_effect(found: list[tuple[str, int]], num_sites: int) -> None
             instead = "{length:N} on its number of steps" if kind == "batch" else "another number"
             raise SettingsError(
                 f"{{{kind}:{number}}} can't be divided among {num_sites} sites: write {number} "
-                f"without a placeholder, and mark {instead} instead"
+                f"without a placeholder, and use one for {instead} instead"
             )

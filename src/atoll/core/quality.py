@@ -1,8 +1,9 @@
 """Warns if a run is too short to give a good model, based on our experiments with small models.
 
 A result is *good* if a fine-tune keeps 90% of the improvement that one machine gets, or a new model
-ends within 5% of data-parallel training's loss (docs/results.md). The thresholds below are set so
-that every bad result in our studies gets a warning. `studies/tests/test_trials.py` checks that.
+ends within 5% of data-parallel training's loss (docs/concepts/results.md). The thresholds below are
+set so that every bad result in our studies gets a warning. `studies/tests/test_trials.py` checks
+that.
 
 `atoll plan`, the sites' start-up summary and the run's summary show the warning.
 """

@@ -4,8 +4,8 @@
     RunSettings        how long to train, on which data, and how long to wait for sites
 
 Users write them in a *run file* (TOML), apart from the fields with `metadata=INTERNAL`. The other
-fields' docstrings become docs/settings.md. Invalid settings raise an error that says how to fix
-them. `setting_keys.py` checks for unknown keys.
+fields' docstrings become docs/reference/settings.md. Invalid settings raise an error that says how
+to fix them. `setting_keys.py` checks for unknown keys.
 
 The letters are the paper's: M sites train a model that is split into P *fragments*. Each fragment
 is merged every H steps, in a *round* that needs K sites and takes tau steps. Each merge makes a new
@@ -84,7 +84,7 @@ def _fewest_first_steps(P: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class ProtocolSettings:
-    """How fragments are merged. `docs/method.md` explains M, P, H, K and tau."""
+    """How fragments are merged. `docs/concepts/method.md` explains M, P, H, K and tau."""
 
     M: int = 3
     """How many sites are expected. `atoll up` and `atoll init` set it."""

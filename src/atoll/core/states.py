@@ -16,7 +16,7 @@ INITIAL, TRAINING, FINISHING = "initialising", "training", "finishing"
 LIVE, BUSY, AWAY, LEFT = "live", "busy", "away", "left"
 """The states of a learner: training; connected but not stepping; disconnected or silent; gone."""
 
-GAVE_UP = "its command has failed for good"
+GAVE_UP = "its command has failed permanently"
 RETIRED = "it was retired"
 """Texts for why a site has left the run: it kept failing, or the user removed it."""
 

@@ -1,4 +1,4 @@
-"""What can be wrong with one site while the run goes on, and the message for each case.
+"""What can be wrong with one site while the run continues, and the message for each case.
 
 A *trouble* is a code such as `LOSSY` that lasts until its cause is gone. `syncer/causes.py` finds
 the current troubles, and the run's status shows them as "degraded". In contrast, a `Reason`

@@ -192,7 +192,7 @@ class TitanLearner:
         return is_saved
 
     def _should_continue(self, _original: Callable[[], bool]) -> bool:
-        """Called before each step. Returns whether the run goes on, and leaves it if it doesn't.
+        """Called before each step. Returns whether the run continues, and leaves it if it doesn't.
 
         This replaces the trainer's own check, which only counts this site's steps.
         """

@@ -58,11 +58,11 @@ class PartAction:
 
     show_start     show the last line that the starting site has printed
     show_crash     show the traceback of a crash, after which the part is restarted
-    show_failure   show why the site has failed for good
+    show_failure   show why the site has failed permanently
     show_results   show the last lines of the finished site
     stop           stop the site, which is no longer needed
     finish         tell the syncer that the site's training loop has ended
-    give_up        tell the syncer that the site has failed for good
+    give_up        tell the syncer that the site has failed permanently
     """
 
     verb: Literal[

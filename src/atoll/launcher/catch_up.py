@@ -96,7 +96,7 @@ def why_deleted(run: str, folder: RunFolder) -> str:
             return (
                 f"{folder.store} no longer has the run. If `atoll down` on another machine has "
                 f"fetched it, clear what is left with `atoll down {run} --discard`. Otherwise "
-                f"`atoll down {run}` fetches a site's copy of the model"
+                f"`atoll down {run}` downloads a site's copy of the model"
             )
     return ""
 

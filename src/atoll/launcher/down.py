@@ -134,7 +134,7 @@ class Teardown:
                 self._stop_and_fetch(output, options)
             self._clear_dropped_places(None if discards else output)
         except KeyboardInterrupt:
-            self.say("stopping the sites, even if they are saving. Repeat this command to fetch")
+            self.say("stopping the sites, even if they are saving. Repeat this command to download")
             raise
         finally:
             self._stop_all()
@@ -244,7 +244,7 @@ class Teardown:
         self._stopped.discard(PartAt(SYNCER, run.syncer_place))  # the search may start it again
         with found_model(run, options.fp32, may_restart=True, say=self.say) as found:
             if found.parameters is None:
-                self.say("the run has no model to fetch")
+                self.say("the run has no model to download")
             else:
                 self.training_in_model = found.parameters.training_in_model
                 account = account_in(found.past.status)
@@ -322,8 +322,8 @@ class Teardown:
                 self.dropped_places.append(place)
                 command = run.folder.clearing_command(run.name, place)
                 self.kept.append(
-                    f"{place} doesn't answer, but has nothing to fetch. If it isn't gone, clear "
-                    f"it: {command}"
+                    f"{place} doesn't answer, but has no files to download. If it isn't gone, "
+                    f"clear it: {command}"
                 )
 
     def _delete(self, invite: Invite | None) -> None:
@@ -332,7 +332,7 @@ class Teardown:
         The store is kept if the syncer's place didn't answer, and the folder if any place didn't.
         """
         run = self.run
-        self.say("removing what Atoll has made")
+        self.say("removing Atoll's files")
         end_relay(run.folder)
         # One part at a time, because places that share a home directory see the same folders. The
         # place from which the files were fetched comes first: only it knows what may be deleted.
@@ -346,10 +346,12 @@ class Teardown:
             delete_run(invite.store, invite.run_id)
             other = any_name_in(store_at(invite.store))
             if other is not None:
-                self.kept.append(f"left what isn't Atoll's in {invite.store}, such as {other}")
+                self.kept.append(
+                    f"kept files that aren't Atoll's in {invite.store}, such as {other}"
+                )
         if not run.failed_places and run.folder.invite.exists():
             others = run.folder.delete()
             if others:
                 self.kept.append(
-                    f"left what isn't Atoll's in {run.folder.root}, such as {others[0]}"
+                    f"kept files that aren't Atoll's in {run.folder.root}, such as {others[0]}"
                 )

@@ -67,7 +67,7 @@ def save_model(
         return earlier
     default_paths = numbered_paths(f"{run.name}-model")
     out = options.out or next(path for path in default_paths if not path.exists())
-    say(f"fetching the model into {out}")
+    say(f"downloading the model to {out}")
     write_verified(out, parameters, options.base, options.partial)
     receipt = write_note(out, parameters, export_key, run.folder.run_ids, account)
     output.save(RECEIPT, receipt)

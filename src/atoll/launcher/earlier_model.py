@@ -208,7 +208,7 @@ def last_fetched(run_name: str) -> Path | None:
         if receipt.fetched_at > newest_at:
             raise SettingsError(
                 f"the model of run {run_name!r} is no longer in {receipt.folder}: move it back or "
-                "link to it, or remove --continue. To go on from an older model, "
+                "link to it, or remove --continue. To continue from an older model, "
                 f"delete {path}"
             )
     for path, receipt in receipts.items():
@@ -216,7 +216,7 @@ def last_fetched(run_name: str) -> Path | None:
         if receipt.fetched_at == newest_at and flag_file.exists():
             raise SettingsError(
                 f"run {run_name!r} was started anew, and has left no model: remove --continue to "
-                f"start it again. To go on from the earlier {by_time[newest_at]} instead, "
+                f"start it again. To continue from the earlier {by_time[newest_at]} instead, "
                 f"delete {flag_file}"
             )
     return by_time.get(newest_at)

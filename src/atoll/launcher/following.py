@@ -189,7 +189,7 @@ class Following:
         ]
         if failed and not finished and outcome == "complete":
             logs = f"`atoll logs {run_name} {failed[0]}`"
-            fix = f"see {logs}. `atoll down {run_name}` still fetches the model"
+            fix = f"see {logs}. `atoll down {run_name}` still downloads the model"
             why = f"the run is over, but the command hasn't succeeded at any site: {fix}"
             yield Fail(WHOLE_RUN, why)
         known.note_states({SYNCER: PartState("over")})  # it is about to exit, if it hasn't yet

@@ -85,7 +85,7 @@ def end_manual_run(run: FoundRun, invite: Invite, say: Callable[[str], None]) ->
     until_s = time.monotonic() + ANSWER_S
     while has_syncer(invite):
         if time.monotonic() > until_s:
-            raise SettingsError("the run's syncer was started by hand, and still runs: stop it")
+            raise SettingsError("the run's syncer was started manually, and still runs: stop it")
         time.sleep(4 * POLL_S)
 
 

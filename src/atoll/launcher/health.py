@@ -72,7 +72,7 @@ def why_waiting(names: Collection[str], states: Mapping[str, PartState]) -> str:
     """Describe sites that are starting: with their latest error, if they have crashed."""
     errors = {name: states[name].node.last_error for name in sorted(names) if name in states}
     lines = [
-        f"{name} has crashed, and is started again: {printable(error)}"
+        f"{name} has crashed, and is restarting: {printable(error)}"
         for name, error in errors.items()
         if error
     ]
@@ -111,11 +111,13 @@ def _what_to_do(states: Mapping[str, PartState], place: str, repeat: str) -> str
     if standbys := [name for name, state in states.items() if state.is_standby]:
         return f"The standby syncer at {' or '.join(standbys)} takes over after a minute of silence"
     if syncer is None and not states:
-        return f"No machine of the run answers. If this one is offline, the run goes on. {if_gone}"
+        return (
+            f"No machine of the run answers. If this one is offline, the run continues. {if_gone}"
+        )
     if syncer is None:
-        return f"The syncer's machine doesn't answer. {if_gone}: the run goes on at the others"
+        return f"The syncer's machine doesn't answer. {if_gone}: the run continues at the others"
     if _is_starting(syncer):
-        return "The syncer is being started again"
+        return "The syncer is restarting"
     if syncer.is_active:
         return "The syncer is running, and this machine is trying to reach it"
-    return f"The syncer has stopped: {repeat} to go on, or end the run with `atoll down`"
+    return f"The syncer has stopped: {repeat} to continue, or end the run with `atoll down`"

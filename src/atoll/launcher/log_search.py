@@ -8,7 +8,7 @@ This is the first step of `model_search.py`. The sources are tried in order:
 
 A *place* is a machine or cluster, and `run.places[place]` is the *engine* that accesses it.
 `run.syncer` is the syncer's `Part`: the description from which `atoll up` has started it. It is
-None if none was found, as for a run that was started by hand.
+None if none was found, as for a run that was started manually.
 """
 
 from __future__ import annotations

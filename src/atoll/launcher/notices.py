@@ -42,7 +42,7 @@ class Notices:
         """
         if why := status.get("merging_why"):
             model = "a new model" if status["merges_as_new"] else "a fine-tune"
-            yield from self._once(why, Show("run", f"is merged as {model}: {why}"))
+            yield from self._once(why, Show("run", f"merges the model as {model}: {why}"))
         yield from self.of_warnings(SYNCER, status.get("warnings", ()))
         yield from self.of_warnings("run", status.get("site_warnings", ()))
         for at, kind, site, text in status.get("events", ()):

@@ -266,7 +266,7 @@ class OutputFolder:
             )
         downloads = set(new) - too_large
         if sum(file.num_bytes for file in downloads) >= LARGE_BYTES:
-            self._say(f"fetching {_format_size(downloads)} from {node.label}")
+            self._say(f"downloading {_format_size(downloads)} from {node.label}")
         with naming_errors(node.label, node.place):
             node.fetched |= node.files.download(targets)
 

@@ -33,7 +33,7 @@ class PartLogs:
         error = output.rpartition("\n")[2]
         is_known = error in self._shown_errors  # another site has shown the whole traceback
         self._shown_errors.add(error)
-        self._say(name, f"has crashed, and is started again: {why}", error if is_known else output)
+        self._say(name, f"has crashed, and is restarting: {why}", error if is_known else output)
 
     def error_for(self, name: str, why: str = "") -> EngineError:
         """Build the error for a failed part. Without `why`, its state or log has the reason."""

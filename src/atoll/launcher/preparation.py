@@ -122,7 +122,7 @@ class Preparation:
         if why_log_is_lost:
             if not request.may_lose_log:
                 raise LogLostError(why_log_is_lost, known.states)
-            yield f"{why_log_is_lost}: fetching a site's copy of the model"
+            yield f"{why_log_is_lost}: downloading a site's copy of the model"
             self._rescue_run()
             # The settings now come from the rescued model, and the sites have been stopped.
             settings = self._build_parts(syncer_place)
@@ -273,7 +273,10 @@ class Preparation:
         left_off_and_unreachable = self._survey.save_parts(parts)
         for name, place in left_off_and_unreachable:
             if name != SYNCER:
-                what = f"is left off, and {place} doesn't answer: the run goes on without it"
+                what = (
+                    f"is no longer in the command, and {place} doesn't answer: the run continues "
+                    "without it"
+                )
                 self._say(name, what)
 
     def _pack_working_folder(self) -> bytes:

@@ -16,7 +16,7 @@ from atoll.core.states import AWAY
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """One message for the user, such as "box has crashed, and is started again"."""
+    """One message for the user, such as "box has crashed, and is restarting"."""
 
     at_s: float
     """When it happened, in seconds. The clock starts with `atoll up`, and is reset to 0 when

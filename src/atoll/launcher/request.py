@@ -203,7 +203,7 @@ class LaunchRequest:
             )
         if has_syncer(invite):
             raise SettingsError(
-                f"run {invite.run!r} has a syncer that was started by hand: stop it"
+                f"run {invite.run!r} has a syncer that was started manually: stop it"
             )
 
     def revoked_sites(self) -> list[str]:

@@ -55,7 +55,7 @@ class LogLostError(ValueError):
         if heard.account.at:
             at = format_time(heard.account.at)
             when = f" A site last heard of the run on {at}, at {heard.progress:.0%}."
-        offer = "It can go on from a site's copy of the model, usually a few minutes older"
+        offer = "It can continue from a site's copy of the model, usually a few minutes older"
         super().__init__(f"{why}.{when} {offer}, but loses {_losses(heard)}")
 
 
@@ -82,7 +82,7 @@ def rescue(name: str, folder: RunFolder, say: Callable[[str], None]) -> None:
         )
     if read_note(model).share_done >= 1:
         raise SettingsError(
-            f"the run had finished: `atoll down {name}` fetches its model and files"
+            f"the run had finished: `atoll down {name}` downloads its model and files"
         )
     say(f"the run has lost {_losses(heard)}")
     write_whole(folder.earlier_model, str(model.absolute()))

@@ -248,7 +248,7 @@ class Launch:
 
         share_done = read_note(model).share_done
         where = f"at {share_done:.0%} of its length" if share_done < 1 else "for its whole length"
-        self.say("run", f"goes on from {model.name}, {where}")
+        self.say("run", f"continues from {model.name}, {where}")
         for share_sent in send_model(model, invite):
             self.progress.last_lines[SYNCER] = f"has received {share_sent:.0%} of {model.name}"
             yield self.progress
@@ -291,7 +291,7 @@ class Launch:
             # With TLS the address contains a credential, which mustn't end up in a log.
             run = self.name if self.folder.root.parent == RUNS else self.folder.root
             how = f"with `atoll watch {run} --open`" if invite.has_tls else f"at {self.dashboard}"
-            self.say("run", f"can be viewed {how}")
+            self.say("run", f"has a dashboard {how}")
 
     def _roll_back(self) -> Iterator[Progress]:
         """Undo a failed start."""
@@ -311,7 +311,7 @@ class Launch:
             if self.known.has_remote_parts:
                 here.parts_to_tie.remove(SYNCER)
         if self.known.parts[SYNCER].table.on == HERE and self.known.has_remote_parts:
-            self.say("syncer", "runs on this machine: the run only goes on while this stays on")
+            self.say("syncer", "runs on this machine: keep this machine on until the run ends")
 
     # ------------------------------------------------------------ driving the core
 
@@ -412,13 +412,13 @@ class Launch:
             case "show_results":
                 lines = last_command_lines(self._logs.tail(name))
                 if lines:
-                    self.say(name, "has finished with these lines:", lines)
+                    self.say(name, "has finished. Its last output was:", lines)
             case "finish":  # the site's loop has ended, but the syncer hasn't heard of it
                 assert self._watcher is not None
                 tell_done(
                     self._watcher.invite, name, self.known.states[name].node.finished_steps or 0
                 )
-            case "give_up":  # the site has failed for good
+            case "give_up":  # the site has failed permanently
                 assert self._watcher is not None
                 tell_given_up(self._watcher.invite, name)
             case "stop":

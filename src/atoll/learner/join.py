@@ -75,8 +75,8 @@ from atoll.learner.site_options import SiteOptions, with_environment, with_same_
 
 JOINED = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
 OTHER_WEIGHTS = (
-    "%s: this model's pretrained weights were replaced, because the run began with different ones. "
-    "To fine-tune this model, load it at every site, and start a new run"
+    "%s: this model's pretrained weights were replaced, because the run started with different "
+    "ones. To fine-tune this model, load it at every site, and start a new run"
 )
 NOT_LONGER = (
     "the run has ended, so there is nothing to continue. Make it longer, with --steps or in the "

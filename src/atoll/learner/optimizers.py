@@ -3,7 +3,7 @@
 New versions are written into the model's tensors. Some optimizers would overwrite them: those that
 train other tensors, such as fp32 copies, and those that keep copies of the parameters in their
 state and write them back (schedule-free, Lookahead). Such copies are detected because their values
-are close to the parameters. Once training has begun, the check never waits for a device.
+are close to the parameters. Once training has started, the check never waits for a device.
 """
 
 from __future__ import annotations

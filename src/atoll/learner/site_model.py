@@ -24,7 +24,7 @@ from atoll.tensors.shards import num_values
 
 NOT_SPLIT = (
     "Every process needs the whole model, either replicated or sharded. For a pipeline, pass "
-    "atoll.SplitModel([stage_module]) to atoll.join: see docs/split-models.md"
+    "atoll.SplitModel([stage_module]) to atoll.join: see docs/guides/split-models.md"
 )
 
 

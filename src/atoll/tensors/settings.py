@@ -4,9 +4,9 @@ A merge averages the sites' *pseudo-gradients* (their changes to the weights) by
 *outer optimizer* applies the average, which gives a new *version* of the weights. A *codec*
 compresses the pseudo-gradients (the *uplink*) or the versions (the *downlink*).
 
-The docstrings of the fields are copied to docs/settings.md, so they describe a run file. It may say
-`auto`, which the syncer replaces with a value: these classes never contain it. A run file can't set
-a field that is marked `INTERNAL`.
+The docstrings of the fields are copied to docs/reference/settings.md, so they describe a run file.
+It may say `auto`, which the syncer replaces with a value: these classes never contain it. A run
+file can't set a field that is marked `INTERNAL`.
 
 The settings are in their own module so that reading a run file doesn't import torch.
 """
@@ -115,7 +115,7 @@ class Merging:
     settings: MergeSettings
     why: str
     is_new: bool = False
-    """Whether the run began with random weights."""
+    """Whether the run started with random weights."""
 
     def __str__(self) -> str:
         outer = self.settings.outer

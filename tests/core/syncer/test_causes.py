@@ -130,4 +130,4 @@ def test_run_is_not_degraded_without_a_site_that_came_on_top(
     spare = spare_sites(core.state.workload, core.settings, core.run)
     found = causes_of(core.state, {}, core.state.now_s, str, spare)
     assert found["missing"] == [lost] and bool(found["degraded"]) == is_degraded
-    assert ("goes on without c" in core.status()["remark"]) != is_degraded
+    assert ("continues without c" in core.status()["remark"]) != is_degraded

@@ -307,7 +307,7 @@ def test_first_sites_checkpoint_leaves_only_the_rest_to_train() -> None:
     for name, batch_size in (("a", 8), ("b", 16)):
         news = run.join(name, steps_of(200, batch_size, steps_done=180))
         assert (news.run.done, news.run.skipped, run.steps) == (0.9, 180, 200)
-    assert "about 10 at each site for the last 20 of the run's 200" in "".join(
+    assert "about 10 per site, for the last 20 of the run's 200" in "".join(
         run.core.status()["changes"]
     )
     run.train("a").join("a", steps_of(200, steps_done=195))

@@ -68,7 +68,7 @@ def test_two_unedited_loops_learn_together_and_one_is_restarted(run: Run) -> Non
     run.stop()
     said = [each.exits_with(0) for each in (ann, bob)]
     assert "found Sequential, trained by Adam" in said[0] and "atoll export" in said[0]
-    assert "killed by signal 9; starting it again" in said[1] and "with a warm-up" in said[1]
+    assert "killed by signal 9; restarting it" in said[1] and "with a warm-up" in said[1]
     rows = [line for each in said for line in each.splitlines() if line.startswith("first row")]
     assert len(set(rows)) == len(rows) == 3, "the script's seed is the same everywhere"
     found = load_file(run.export() / "model.safetensors")
@@ -100,7 +100,7 @@ def test_site_joins_through_the_proxy_in_its_environment(run: Run) -> None:
 def test_both_networks_of_a_gan_are_found_whichever_steps_first(run: Run) -> None:
     site = run.begin("--steps", 150, "--learners", 1).site("ann", *run.script(GAN))
     said = site.exits_with(0)
-    assert "found Sequential and Sequential" in said and "starting it again" not in said
+    assert "found Sequential and Sequential" in said and "restarting it" not in said
     assert len(load_file(run.export() / "model.safetensors")) == 12
 
 
@@ -163,7 +163,7 @@ def test_crashes_mistakes_and_signals_get_past_torchrun(run: Run) -> None:
         "bob", *torchrun, run.script(LOOP.replace("16)", "17)").replace("(16", "(17"))[1]
     )
     said = other.exits_with(2)
-    assert "doesn't match the run" in said.splitlines()[-1] and "starting it again" not in said
+    assert "doesn't match the run" in said.splitlines()[-1] and "restarting it" not in said
 
 
 def test_script_that_calls_atoll_is_left_alone_and_so_is_a_sitecustomize(run: Run) -> None:

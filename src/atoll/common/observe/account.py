@@ -71,7 +71,7 @@ class Account(msgspec.Struct, frozen=True):
         text = f"{name} alone would have taken about {shown_time(alone_s)}"
         if price := timed[name].price_per_hour:
             text += f", and cost {price * alone_s / 3600:.2f}"
-        return f"{text} (an estimate, if a step's time follows its samples)"
+        return f"{text} (estimated from its time per sample)"
 
 
 def account_in(status: Mapping[str, Any]) -> Account:

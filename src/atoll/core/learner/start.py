@@ -65,7 +65,7 @@ class LearnerStart:
             own.status = UNUSED
         elif own.status == INSTALLED and self._is_version_0_saved() and not self._matches_run():
             self._discard_own_weights(
-                Reason("other_weights", "the run began with other weights than this site")
+                Reason("other_weights", "the run started with other weights than this site")
             )
 
     def _is_early(self) -> bool:

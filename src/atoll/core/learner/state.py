@@ -231,7 +231,7 @@ class LearnerState:
     training: str = ""
     """The kind of training, such as a fine-tune, as a code from `core/scaling.py`."""
     resumes: bool = False
-    """Whether the site was started by hand, so that joining continues a suspended run."""
+    """Whether the site was started manually, so that joining continues a suspended run."""
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""
     is_too_slow: bool = False

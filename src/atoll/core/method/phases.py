@@ -134,7 +134,7 @@ class Phases:
             self._last_rounds.stop_rounds()
 
     def stop(self, stop: Stop) -> None:
-        """End the run early. If training has begun, the sites first send their remaining work.
+        """End the run early. If training has started, the sites first send their remaining work.
 
         A stop by the user (cause "stopped") replaces any earlier reason, because a run that ends
         for another reason might be continued afterwards.
@@ -151,7 +151,7 @@ class Phases:
         state = self.state
         if state.phase == ENDED:
             if may_have_ended and state.outcome == "incomplete":
-                self.reopen("its sites were started again")
+                self.reopen("its sites were restarted")
         elif state.stop is not None and state.stop.cause != "stopped":
             # The run is suspended or about to be, and not because the user has stopped it. But a
             # run that is finishing because its data is trained should just finish.
@@ -165,7 +165,7 @@ class Phases:
         state = self.state
         if state.is_resumed and not state.proposed_phase and state.phase in (FINISHING, SUSPENDED):
             state.merged_length_at_retry = -1  # allow another retry (see `_end`)
-            self.reopen("its sites were started again")
+            self.reopen("its sites were restarted")
 
     def reopen(self, why: str) -> None:
         """Go back to training.
@@ -174,7 +174,7 @@ class Phases:
         that the run has ended. A crash in between only leaves the run as it was.
         """
         self._propose(TRAINING if self._has_version_0 else INITIAL, why, wait=False)
-        self.out.note("reopened", f"the run goes on: {why}")
+        self.out.note("reopened", f"the run continues: {why}")
         self.out.notify(self.state.roster.members)
 
     def restarted(self) -> None:

@@ -129,7 +129,7 @@ def _set_phase(state: MethodState, fields: dict[str, str]) -> None:
         state.finishing_s = state.now_s  # the sites are told to stop now
     if state.proposed_phase == new_phase:  # it was only proposed until its record was on disk
         state.proposed_phase = ""
-    # From any later phase (finishing, suspended or ended), these two mean that the run goes on.
+    # From any later phase (finishing, suspended or ended), these two mean that the run continues.
     if old_phase != INITIAL and new_phase in (INITIAL, TRAINING):
         _undo_ending(state)
 

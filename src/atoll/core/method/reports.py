@@ -183,7 +183,7 @@ class Reports:
         if not 0 <= report.tokens < BEYOND_COUNT or report.step < 0:
             return f"{report.tokens} tokens in {report.step} steps"
         if not (0 <= report.step_s < BEYOND_TIME_S and 0 <= report.fetch_s < BEYOND_TIME_S):
-            return f"{report.step_s} s for a step, {report.fetch_s} s to fetch a version"
+            return f"{report.step_s} s for a step, {report.fetch_s} s to download a version"
         if 0 < report.step_s < MIN_STEP_S:
             return f"{report.step_s} s for a step"
         # `ahead` counts the ranges of samples (leases) that the learner wants in reserve.

@@ -186,7 +186,7 @@ class SyncerCore:
                 self._departures.finished(event)
             case ev.SitesListed():  # by `atoll up`, which is starting them
                 self._members.on_sites_listed(event)
-            case ev.GaveUp():  # a site has failed for good
+            case ev.GaveUp():  # a site has failed permanently
                 self._departures.gave_up(event)
             case ev.StopAsked():
                 self._phases.stop(Stop("stopped", event.why or "somebody stopped it"))

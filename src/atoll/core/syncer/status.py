@@ -209,7 +209,7 @@ def _away_remark(state: SyncerState) -> str:
 def _spare_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A remark if sites have left that came on top of the first M."""
     names = sorted(spare_sites(state.workload, settings, run) & {*state.workload.missing})
-    return f"goes on without {enumerated(names)}, which had joined later" if names else ""
+    return f"continues without {enumerated(names)}, which had joined later" if names else ""
 
 
 def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:

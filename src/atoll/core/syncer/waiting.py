@@ -102,7 +102,7 @@ def _initial_weights_text(state: SyncerState) -> str:
     verb = "are" if len(senders) > 1 else "is"
     text = f"{enumerated(senders)} {verb} sending the initial weights"
     is_training = any(member.step for member in members)
-    return f"{text}: {ready}" + ("; training has begun" if is_training else "")
+    return f"{text}: {ready}" + ("; training has started" if is_training else "")
 
 
 def _why_idle(

@@ -33,7 +33,7 @@ def never_joined(state: WorkloadState, M: int) -> list[str]:
     in_time = _ever_joined(state) - too_late
     if state.listed:
         return [name for name in state.listed if name not in in_time]
-    # A site can be missing without having joined, if its command has failed for good.
+    # A site can be missing without having joined, if its command has failed permanently.
     named = [name for name in state.missing if name not in in_time]
     num_unnamed = M - num_joined(state) - len(named)
     return named + [UNNAMED] * num_unnamed

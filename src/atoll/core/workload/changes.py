@@ -3,12 +3,12 @@
 A site prints its own lines at its first step. The syncer builds the same lines for all sites, and
 `atoll up` and the dashboard show those. Each line starts with its subject:
 
-    batch  the accumulation is divided by 4, so a step has 8 of the config's 32 samples
-    steps  about 120 at each site for the run's 120, if the 4 sites do equal shares
+    batch  the gradient accumulation is divided by 4, so a step has 8 of the config's 32 samples
+    steps  about 120 at each site for the run's 120, if the 4 sites are equally fast
     lr     1.4 times the config's, so up to 0.00028 in place of 0.0002
-    data   the sites share out the loader's batches. The script's seed is replaced
-    model  it received 8 samples in the first step
-    start  the model counts as pretrained. If it is new, ...
+    data   each site trains on different batches from the loader. ...
+    model  the model received 8 samples in the first step
+    start  Atoll treats the model as pretrained. If it is new, ...
     files  b: it writes to out-b, because a writes to out
     job    training = "supervised". To correct that, ...
     expect the model may be worse than one machine's, because ...
@@ -63,18 +63,20 @@ PLACEHOLDER_STEPS: Mapping[BatchRule, str] = {
     "shared": "each site's epochs only have its own batches, so a schedule has fewer steps",
 }
 """The `steps` line for loops whose work was divided by placeholders, by `Assignment.batch`."""
-PLACEHOLDER_COST = "The slowest site sets the time, and nobody makes up for one that is lost"
+PLACEHOLDER_COST = "The slowest site determines the time, and no site makes up for a lost one"
 WHY_WHOLE: Mapping[BatchRule, str] = {
     # The loop can train on slices, but the run has given it whole batches:
     "sliced": "no other site is known to have the same data. A {{site}} in the command may "
     'stand for its own data. If the data is the same, add --data same, or [run] data = "same"',
     # Its batch can't or mustn't be divided:
     "turned_off": "the run file says divide_batch = false",
-    "reinforcement": "it learns by reinforcement",
-    "offloaded": "its optimizer is offloaded, so more steps would cost much time",
-    "fixed": "its trainer can't be given another accumulation",
-    "no_divisor": "its accumulation of {job.accumulation} can't be divided among the sites",
-    "own_length": "the run has a length of its own, so the sites divide its steps",
+    "reinforcement": "the trainer uses reinforcement learning",
+    "offloaded": "the optimizer is offloaded, so more steps would be slow",
+    "fixed": "the trainer's gradient accumulation can't be changed",
+    "no_divisor": (
+        "its gradient accumulation of {job.accumulation} can't be divided among the sites"
+    ),
+    "own_length": "the run sets its own length, so the sites divide the steps",
     "guest": "it is a guest",
     "no_loader": "the loop doesn't read a DataLoader",
     "collated": "its stream yields finished batches, which can't be sliced",
@@ -147,7 +149,7 @@ class SiteChanges:
         if assignment.division == 1:
             return f"as in the config: {why_whole}{advice}" if why_whole else ""
         # A division beyond the job's accumulation includes a placeholder's.
-        what = "accumulation" if job.accumulation >= assignment.division else "batch"
+        what = "gradient accumulation" if job.accumulation >= assignment.division else "batch"
         text = f"the {what} is divided by {assignment.division}"
         if job.data.num_rows:  # a dataset of known size. A stream's `step_size` may count tokens
             whole = assignment.step_size * assignment.division
@@ -159,7 +161,9 @@ class SiteChanges:
         if assignment.ends_itself:  # the run waits for the loop's own end
             if assignment.batch in PLACEHOLDER_STEPS:
                 return f"{PLACEHOLDER_STEPS[assignment.batch]}. {PLACEHOLDER_COST}"
-            text = "the script's whole loop at each site, less its first update, at which it joins"
+            text = (
+                "the script's whole loop at each site, except for the first update, which is undone"
+            )
             if assignment.steps:
                 return text
             return ". ".join([text, NOT_COUNTED, *[COUNTS_SAMPLES] * self._has_slices])
@@ -175,8 +179,8 @@ class SiteChanges:
             return steps if resumed_steps else f"all of {steps}"
         fraction_left = 1 - resumed_steps / total_steps
         own_steps = round(fraction_left / fraction_per_step / self.num_sites)
-        each = f"if the {self.num_sites} sites do equal shares"
-        return f"about {own_steps:,} at each site for {steps}, {each}"
+        each = f"if the {self.num_sites} sites are equally fast"
+        return f"about {own_steps:,} per site, for {steps}, {each}"
 
     def _learning_rate(self, plan: Plan) -> str:
         # The site multiplies its learning rate by a factor, and raises Adam's betas to powers.
@@ -184,7 +188,10 @@ class SiteChanges:
         factor, beta1_power = scaling.rate_factor, scaling.momentum_power
         if factor == 1 and scaling.beta2_power < 1 and plan.job.optimizer == "adam":
             beta2 = scaled_beta2(0.95, scaling.beta2_power)
-            return f"as in the config. A low beta2 of Adam is raised: 0.95 would become {beta2:.3g}"
+            return (
+                "as in the config. Adam's beta2 is raised if it is low: 0.95 would become "
+                f"{beta2:.3g}"
+            )
         if factor == beta1_power == 1:
             return "as in the config"
         text = f"{factor:g} times the config's"
@@ -204,37 +211,47 @@ class SiteChanges:
     def _model(self) -> str:
         """The `model` line. Unlike the others, it reports what was observed and not planned."""
         if not self.received.first_step_samples:
-            return "what it receives is unknown, so Atoll can't check the sites' batches"
+            return "Atoll can't see the model's input, so it can't check the sites' batches"
         samples = self.received.first_step_samples
-        later = ", before slices began" if self._has_slices else ""
-        return f"it received {samples:,} sample{'s' * (samples > 1)} in the first step{later}"
+        later = ", before batches were sliced" if self._has_slices else ""
+        return (
+            f"the model received {samples:,} sample{'s' * (samples > 1)} in the first step{later}"
+        )
 
     def _start(self) -> str:
         """Whether the model counts as new, which Atoll mostly guesses from its norm layers."""
         if self.run.scaling.is_new_model:
-            return f"the model counts as new. If it is pretrained, {TO_START.format('pretrained')}"
+            return (
+                "Atoll treats the model as new. If it is pretrained, "
+                f"{TO_START.format('pretrained')}"
+            )
         if self.run.extent.is_lora:  # there is no doubt
             return ""
-        return f"the model counts as pretrained. If it is new, {TO_START.format('new')}"
+        return f"Atoll treats the model as pretrained. If it is new, {TO_START.format('new')}"
 
     def _data(self, plan: Plan) -> str:
         reading, data = plan.assignment.reading, plan.job.data
         stream = f". {WHOLE_STREAM}" if data.is_loop_stream or data.order == "stream" else ""
         if self.run.adds_up:  # the run's length is the sum of several datasets' epochs
-            order = 'sites have their own, so their epochs add up ([run] data = "same" counts one)'
+            order = 'each site has its own data, so epochs add up ([run] data = "same" counts one)'
         elif self._has_slices:
-            order = f"all sites shuffle alike, and take different samples{stream}"
+            order = f"all sites use the same order, and take different samples{stream}"
         elif reading == "leased" and self.run.lease_items:  # the syncer does hand out batches
-            order = "the sites share out the loader's batches"
+            order = "each site trains on different batches from the loader"
         elif reading == "interleaved" and data.order == "stream":
-            order = f"the sites take turns with the stream's samples, from where the run is{stream}"
+            order = (
+                "the sites take turns with the stream's samples, from the run's current "
+                f"position{stream}"
+            )
         elif reading == "interleaved" and self.run.shares_data:
-            order = f"the sites take turns with the batches, from where the run is{stream}"
+            order = (
+                f"the sites take turns with the batches, from the run's current position{stream}"
+            )
         elif data.order == "unknown" or data.is_loop_stream:  # Atoll can't reorder these
             order = "the script chooses its samples by itself"
         else:
-            order = "each site reads all of its samples, in an order of its own"
-        return f"{order}. The script's seed is replaced"
+            order = "each site reads all of its samples, in its own order"
+        return f"{order}. The script's random seed is replaced"
 
 
 def lines_of(sites: Mapping[str, SiteChanges]) -> list[str]:

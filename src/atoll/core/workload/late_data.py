@@ -55,7 +55,7 @@ def is_second_half_reserved(
         return False
     if state.length.loops_end_the_run(run):  # scripts that run to their own end can't be paused
         return False
-    if state.given_up:  # a site's command has failed for good, so its data won't come
+    if state.given_up:  # a site's command has failed permanently, so its data won't come
         return False
     half = state.length.total(run) // 2
     return 0 < half <= state.trained_work and _is_data_awaited(state, settings, run)

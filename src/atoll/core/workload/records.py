@@ -10,7 +10,7 @@ strings. The same code applies a record live and after a restart, so both give t
     listed        `atoll up` has started these sites       `commands.py`
     finished      a site's loop has ended by itself        `loop_ends.py`
     retired       a site is no longer expected             `commands.py`
-    gave_up       a site's command has failed for good     `commands.py`
+    gave_up       a site's command has failed permanently     `commands.py`
     lease, read   samples were leased, or are merged       `orders.py`
     seat          how far a seat has read streamed data    `orders.py`
     loop          which seat a plain loop has              `loop_seats.py`
@@ -150,4 +150,4 @@ def _list_sites(state: WorkloadState, fields: Fields) -> None:
         if name in state.sites:
             state.sites[name].has_loop_ended = name in left_stopped
         if name in state.given_up:  # it is still missing, but may now return
-            state.missing[name] = Missing(state.view.now_s, "it is being started again")
+            state.missing[name] = Missing(state.view.now_s, "it is restarting")

@@ -161,7 +161,7 @@ class Missing:
     wont_return: bool = False
     """True if its loop has ended, or it has given up. Then only its data is missed."""
     has_given_up: bool = False
-    """Whether its command has failed for good."""
+    """Whether its command has failed permanently."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +217,7 @@ class WorkloadState(_WithView):
     missing: dict[str, Missing] = field(default_factory=dict)
     """Missing sites, starting with the one that has been missing longest."""
     listed: list[str] = field(default_factory=list)
-    """The sites of the latest `atoll up`; empty in a run that was started by hand."""
+    """The sites of the latest `atoll up`; empty in a run that was started manually."""
     lists_own_data: bool = False
     """Whether the commands of the `listed` sites name different data."""
 
@@ -239,7 +239,7 @@ class WorkloadState(_WithView):
     is_trained: bool = False
     """Whether the whole length is trained, so that the run can end."""
     resting: list[str] = field(default_factory=list)
-    """The sites that have to stop because their own part is trained, while the run goes on."""
+    """The sites that have to stop because their own part is trained, while the run continues."""
     idle_since_s: float = NEVER
     """Since when sites have been waiting, while none adds to the model."""
 

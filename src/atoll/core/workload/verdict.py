@@ -15,8 +15,8 @@ The causes `stopped` and `stalled` come from `core/method/`, and not from `why_s
 nearly all of the length (`tolerance.ENOUGH`).
 
 The user can continue a suspended run by starting the sites again. If that can't help, because all
-loops have ended and have no work left, the run is incomplete instead. docs/contract.md lists what
-users are promised.
+loops have ended and have no work left, the run is incomplete instead. docs/reference/outcomes.md
+lists what users are promised.
 
 A site runs either a *trainer*, which the run stops, or a *plain loop*, which runs to its own end.
 Work is counted by *seat*: a site's numbered place in the run, which a replacement site inherits.
@@ -36,7 +36,7 @@ from atoll.core.workload.seats import Seat
 from atoll.core.workload.state import WorkloadState
 from atoll.core.workload.tolerance import ENOUGH
 
-ALL_TRAINED = "the run's data is trained"
+ALL_TRAINED = "all of the run's data has been trained on"
 ALL_FINISHED = "the training loops have ended by themselves"
 
 
@@ -59,8 +59,8 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     contributors = [] if lacks_data else not_resting
 
     # 1. The run goes on if a site is training (`AWAY` is disconnected or silent). It also goes on
-    # if no site is kept waiting or has failed for good, because then they may all come back. And it
-    # goes on while the rest of its length is kept for a late site's data.
+    # if no site is kept waiting or has failed permanently, because then they may all come back. And
+    # it goes on while the rest of its length is kept for a late site's data.
     is_any_training = any(member.state != AWAY for member in contributors)
     may_all_return = not (is_any_waiting or state.given_up)
     if is_any_training or may_all_return or late_data.is_second_half_reserved(state, settings, run):
@@ -74,7 +74,7 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     awaited = _sites_that_may_come(state, settings, run, is_paused=lacks_data) or disconnected
     if not awaited:
         if names := sorted(state.given_up):
-            return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
+            return Stop("nobody_left", f"the command has failed permanently at {enumerated(names)}")
         return Stop("nobody_left", ALL_FINISHED)
 
     # 3. Some site may still come. If other sites are kept waiting, it has `max_held_s` to do so.

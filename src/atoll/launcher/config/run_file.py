@@ -46,7 +46,8 @@ def read_toml(path: Path) -> dict[str, Any]:
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         raise SettingsError(
-            f"there is no run file {path}: check the name. docs/settings.md says what one contains"
+            f"there is no run file {path}: check the name. docs/reference/settings.md says what "
+            "one contains"
         ) from None
     except IsADirectoryError:
         raise SettingsError(f"{path} is a folder: use the run file in it, NAME.toml") from None

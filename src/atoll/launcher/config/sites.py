@@ -9,7 +9,7 @@ fields of the classes in `prediction_input`, and are ignored here. That module's
 
 `plain` is a file's content as `tomllib` returns it.
 
-The docstrings of the tables' fields are also the text of docs/settings.md.
+The docstrings of the tables' fields are also the text of docs/reference/settings.md.
 """
 
 from __future__ import annotations

@@ -42,15 +42,17 @@ def run_file_text(
 
 
 TEXT = """\
-# Settings for run '{run}'. Commented-out settings show their defaults. docs/settings.md explains
-# the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
+# Settings for run '{run}'. Commented-out settings show their defaults.
+# docs/reference/settings.md explains all settings. Once the run has started, run.toml lists their
+# values. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the sites. Once the run has started, you can
 # still raise the budget and change data, shares, max_held_s, patience_s, K, on_quorum_loss,
 # guest_share, [job] and [service] (except host, port and standby). Changes take effect when you
 # restart the syncer.
 
-# To have `atoll up {run}` start everything, add a [[site]] table for each site (docs/up.md).
+# To have `atoll up {run}` start everything, add a [[site]] table for each site
+# (docs/guides/run-file.md).
 
 # The defaults: "default", or "paper" for the settings of the Decoupled DiLoCo paper.
 recipe = "{recipe}"

@@ -25,7 +25,7 @@ SITE_LOST_S, SYNCER_LOST_S = 60.0, 120.0
 
 
 class RunEvent(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The JSON that the command gets. docs/overnight.md describes the fields."""
+    """The JSON that the command gets. docs/guides/notifications.md describes the fields."""
 
     event: Literal["site_lost", "syncer_lost", "suspended", "ended", "idle"]
     run: str
@@ -73,9 +73,9 @@ class EventFinder:
             f"{status.get('why') or 'its work is done'}. Its model has {training_in_model(status)}"
         )
         if status["phase"] == ENDED:
-            text = f"run {run!r} is {outcome}: {state}. To fetch it: `atoll down {run}`"
+            text = f"run {run!r} is {outcome}: {state}. To download the model: `atoll down {run}`"
             return RunEvent("ended", run, text, outcome=outcome)
-        text = f"run {run!r} is suspended: {state}. To go on, repeat `atoll up`"
+        text = f"run {run!r} is suspended: {state}. To continue, repeat `atoll up`"
         return RunEvent("suspended", run, text, outcome=outcome)
 
     def at_site(self, poll: Poll) -> Iterator[RunEvent]:

@@ -27,7 +27,7 @@ from atoll.launcher.node.state import StateFile
 from atoll.launcher.node.stop_signal import StopSignal
 
 POLL_S = 0.1
-STARTING_AGAIN = "starting it again"
+STARTING_AGAIN = "restarting it"
 """Words in the message before a restart, which `log_excerpts.py` looks for in the log."""
 
 log = logging.getLogger("atoll.run")

@@ -132,7 +132,7 @@ class SyncerProgram:
         if has_exited_in_order and not self.part.keeps_serving and self.saved_phase() == ENDED:
             return RUN_IS_OVER
         if got_stop_signal and self.saved_phase() == SUSPENDED:
-            return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to go on")
+            return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to continue")
         if got_stop_signal:
             return STOPPED
         # A syncer that has answered counts as having worked. Any other error is taken to be

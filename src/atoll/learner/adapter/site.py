@@ -1,4 +1,5 @@
-"""`Site`: the class that an adapter for a trainer is built on. docs/adapters.md is the guide.
+"""`Site`: the class that an adapter for a trainer is built on. docs/guides/adapters.md is the
+guide.
 
 The adapter calls `assign` and `join` before the loop, `begin_batch` and `step` inside it, and
 `close` after it. `assign` and `join` are separate because the batch has to be divided before the

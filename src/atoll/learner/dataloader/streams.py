@@ -43,9 +43,9 @@ _POSITION, _HAS_STEPPED, _NUM_SKIPPED, _ADDED_AT = range(4)
 class StreamSeat:
     """Selects one site's samples from a stream, and tracks the site's position in it.
 
-    `num_seats` is the number of seats that the run began with. A seat that is added while this site
-    trains takes effect at least `margin` samples later, so that all of the site's processes and
-    loader workers learn of it in time. `seed` is for the random numbers that the sites share.
+    `num_seats` is the number of seats that the run started with. A seat that is added while this
+    site trains takes effect at least `margin` samples later, so that all of the site's processes
+    and loader workers learn of it in time. `seed` is for the random numbers that the sites share.
     """
 
     def __init__(

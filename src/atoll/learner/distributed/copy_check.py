@@ -47,8 +47,8 @@ DIFFERENT = (
     "{name} has different values in the processes {first} and {rank}, although both seem to hold a "
     "copy of it. If the model is split, as by Megatron or by tensor, pipeline or expert "
     "parallelism without DTensors, pass its pieces to atoll.join as an atoll.SplitModel, each with "
-    "its whole_shape and offset: see docs/split-models.md. If these are copies, keep them equal, "
-    "as DistributedDataParallel does"
+    "its whole_shape and offset: see docs/guides/split-models.md. If these are copies, keep them "
+    "equal, as DistributedDataParallel does"
 )
 
 

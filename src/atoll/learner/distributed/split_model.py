@@ -4,7 +4,8 @@ One rule covers every way to split a model. **Each process lists the pieces of n
 trains, and the site's model is their union.** The pieces must cover every tensor, and two pieces
 are either disjoint or identical. Processes with the same piece must have the same values in it.
 
-`module_pieces.py` makes that list for a torch module. docs/split-models.md is the user's guide.
+`module_pieces.py` makes that list for a torch module. docs/guides/split-models.md is the user's
+guide.
 """
 
 from __future__ import annotations

@@ -228,7 +228,7 @@ def check_syncer_disk(syncer: SyncerNeeds, room_bytes: int, num_rounds: int) -> 
 
 def _to_skip() -> str:
     setting = "skip_resource_check = true under [run]"
-    return "To try regardless, " + site.audience().choose(
+    return "To try anyway, " + site.audience().choose(
         up=f"add --skip-resource-check (in a run file: {setting})",
         by_hand=f"set {setting}, and restart the syncer",
     )

@@ -222,8 +222,9 @@ class Together:
             is_over = driver.channel.over is not None and self.operations.is_idle
             return is_over or time.monotonic() > until_s
 
-        # While the run goes on, another process may never end its loop, so don't wait long for it.
-        # After the run's end, every loop has ended. A late process is then saving, and gets time.
+        # While the run continues, another process may never end its loop, so don't wait long for
+        # it. After the run's end, every loop has ended. A late process is then saving, and gets
+        # time.
         if self.channel.over is None:
             self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)  # the timeout of a gather
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))

@@ -56,8 +56,8 @@ OWN_LENGTH = (
 HAS_RESUMED = "the script has resumed its stream by itself, so Atoll skips none of its batches"
 MEGATRON = (
     "the command trains with Megatron, which splits a model in ways that Atoll can't see from "
-    "outside. Its loop has to list the model's pieces, and call atoll.join: docs/split-models.md "
-    "shows how, with a function for megatron-core that you can copy"
+    "outside. Its loop has to list the model's pieces, and call atoll.join: "
+    "docs/guides/split-models.md shows how, with a function for megatron-core that you can copy"
 )
 USE_ATTACH = "Call atoll.attach(model, optimizer) in the script instead"
 

@@ -26,9 +26,9 @@ ADVICE = (
     "the command trains without a torch optimizer of the model's parameters, as Keras and fastai "
     "do, so Atoll can't join the run for it. Use an optimizer of torch.optim. Or call "
     "atoll.join(model) before the loop and its step() after each update, as from a callback, and "
-    "pass --steps: see docs/your-loop.md. If the optimizer trains fp32 copies of the parameters, "
-    "see docs/split-models.md. If the updates are only a preparation, add --wait-for-optimizer (in "
-    "a run file: [launch] wait_for_optimizer = true)"
+    "pass --steps: see docs/guides/own-loop.md. If the optimizer trains fp32 copies of the "
+    "parameters, see docs/guides/split-models.md. If the updates are only a preparation, add "
+    "--wait-for-optimizer (in a run file: [launch] wait_for_optimizer = true)"
 )
 
 

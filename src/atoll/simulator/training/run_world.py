@@ -69,7 +69,7 @@ def _run_clock(world: World, last_recovery_s: float, after_merge: Callable[[], N
             after_merge()
         has_run_an_action = world.clock.run_one()
         if not has_run_an_action or _is_stuck(world, idle_since_s):
-            return f"it can't go on: {world.syncer.core.status()['waiting'] or 'no merges'}"
+            return f"it can't continue: {world.syncer.core.status()['waiting'] or 'no merges'}"
 
 
 def _is_stuck(world: World, idle_since_s: float) -> bool:

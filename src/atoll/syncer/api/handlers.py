@@ -273,7 +273,7 @@ class Handlers:
         return Result(202)
 
     async def given_up(self, call: Call) -> Result:
-        """Record that `?site=` has failed for good. The run ends if the other sites have
+        """Record that `?site=` has failed permanently. The run ends if the other sites have
         finished.
         """
         name = _trusted_site(call)

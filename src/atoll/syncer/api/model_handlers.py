@@ -125,7 +125,7 @@ class ModelHandlers:
         """
         run = self._driver.run
         if run is None and call.pass_.is_guest:
-            text = "a guest can only join after a trusted site, which brings the model"
+            text = "a guest can only join after a trusted site, which supplies the model"
             raise Refusal(503, "guest_first", text, retry_s=1)
         if run is not None and _is_much_larger(call, run.parameters.layout_json):
             # Reading it could take a minute.

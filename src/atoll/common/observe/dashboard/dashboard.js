@@ -709,10 +709,11 @@ $("moment").addEventListener("input", ({ target }) => {
     Object.values(charts).forEach((each) => each.setCursor({ left: -10, top: -10 }));
   pointTo(target);
 });
-new ResizeObserver(() => {
+const resizing = new ResizeObserver(() => {
   for (const [id, each] of Object.entries(charts))
     each.setSize({ width: $(id).clientWidth, height: each.height });
-}).observe($("curves"));
+});
+for (const id of ["curves", "own", "expert"]) resizing.observe($(id)); // the last two may be hidden at first
 
 drawOutputs();
 draw();

@@ -59,7 +59,7 @@ def _update_length(state: WorkloadState, add_dataset: Callable[[str, Plan], Plan
     length = state.length
     for name, old_plan in length.plans.items():
         length.plans[name] = add_dataset(name, old_plan)
-        if old_plan == length.checkpoint_plan:  # the run began with this site's checkpoint
+        if old_plan == length.checkpoint_plan:  # the run started with this site's checkpoint
             length.checkpoint_plan = length.plans[name]
     length.recompute()
 

@@ -1,0 +1,1 @@
+"""`atoll gpu-check`: the checks, and the training script that they run."""
