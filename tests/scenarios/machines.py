@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import re
 import shlex
 import subprocess
 import sys
@@ -23,6 +22,8 @@ from contextlib import ExitStack, contextmanager
 from importlib import metadata
 from pathlib import Path
 from typing import Any
+
+from packaging.requirements import Requirement
 
 from atoll.launcher.atoll_package import atoll_copy_for
 from scenarios.ssh_boxes import SSHD, SSHD_CONFIG, new_key, require_sshd
@@ -193,19 +194,27 @@ def _install(packages: tuple[str, ...], folder: Path) -> None:
     """An environment with links to our own copies of these packages, and of what they need."""
     venv.create(folder, symlinks=True)
     target = Path(sysconfig.get_path("purelib", vars={"base": str(folder)}))
-    due, seen = list(packages), set()
+    for package in _with_dependencies(packages):
+        for name in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
+            if not os.path.lexists(target / name):
+                (target / name).symlink_to(str(package.locate_file(name)))
+        for command in package.entry_points.select(group="console_scripts"):
+            code = f"from {command.module} import {command.attr}\nexit({command.attr}())"
+            script = folder / "bin" / command.name
+            script.write_text(f"#!{folder}/bin/python\n{code}")
+            script.chmod(0o755)
+
+
+def _with_dependencies(names: tuple[str, ...]) -> Iterator[metadata.Distribution]:
+    due, seen = [(name, "") for name in names], set()
     while due:
-        try:
-            package = metadata.distribution(due.pop())
-        except metadata.PackageNotFoundError:  # it is for another system
-            continue
-        if package.name not in seen:
-            seen.add(package.name)
-            needs = (line for line in package.requires or () if "extra" not in line)
-            due += [re.match(r"[\w.-]+", line)[0] for line in needs]
-            for name in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
-                if not os.path.lexists(target / name):
-                    (target / name).symlink_to(str(package.locate_file(name)))
+        name, extra = wanted = due.pop()
+        if wanted not in seen:
+            seen.add(wanted)
+            yield (package := metadata.distribution(name))
+            for need in map(Requirement, package.requires or ()):
+                if need.marker is None or need.marker.evaluate({"extra": extra}):
+                    due += [(need.name, each) for each in ("", *need.extras)]
 
 
 def _wheels() -> Path:

@@ -290,8 +290,8 @@ class Launch:
         if self.dashboard:
             # With TLS the address contains a credential, which mustn't end up in a log.
             run = self.name if self.folder.root.parent == RUNS else self.folder.root
-            how = f"with `atoll watch {run} --open`" if invite.has_tls else f"at {self.dashboard}"
-            self.say("run", f"has a dashboard {how}")
+            how = f"`atoll watch {run} --open`" if invite.has_tls else self.dashboard
+            self.say("run", f"has a dashboard: {how}")
 
     def _roll_back(self) -> Iterator[Progress]:
         """Undo a failed start."""

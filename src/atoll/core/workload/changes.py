@@ -74,7 +74,7 @@ WHY_WHOLE: Mapping[BatchRule, str] = {
     "offloaded": "the optimizer is offloaded, so more steps would be slow",
     "fixed": "the trainer's gradient accumulation can't be changed",
     "no_divisor": (
-        "its gradient accumulation of {job.accumulation} can't be divided among the sites"
+        "a gradient accumulation of {job.accumulation} can't be divided among the sites"
     ),
     "own_length": "the run sets its own length, so the sites divide the steps",
     "guest": "it is a guest",
