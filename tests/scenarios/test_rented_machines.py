@@ -110,7 +110,7 @@ def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab
     said = answering_yes(lab, up(lab, "b c"))
     assert said.count("Go on?") == 1 and "the optimizers' states" in said
     assert re.search(r"continues from reef-rescued, at [56]\d%", said)
-    assert "merges the model as a new model" in said and "warns" not in said
+    assert "is treated as training from scratch" in said and "warns" not in said
     shares = re.findall(r"([abc]) (\d+)% of the training", said.rpartition("finished:")[2])
     assert {name: int(share) for name, share in shares} == pytest.approx(
         {"a": 30, "b": 50, "c": 20}, abs=12

@@ -30,7 +30,9 @@ class NextCommands(NamedTuple):
 
     def advice(self) -> str:
         """What the user can do about a run that hasn't ended."""
-        return f"{self.repeat} to see it again. To download the model and clean up: {self.down}"
+        return (
+            f"{self.repeat} to follow its progress. To download the model and clean up: {self.down}"
+        )
 
 
 @dataclass(frozen=True)

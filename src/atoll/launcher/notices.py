@@ -41,8 +41,8 @@ class Notices:
         the whole run, such as "degraded".
         """
         if why := status.get("merging_why"):
-            model = "a new model" if status["merges_as_new"] else "a fine-tune"
-            yield from self._once(why, Show("run", f"merges the model as {model}: {why}"))
+            model = "training from scratch" if status["merges_as_new"] else "a fine-tune"
+            yield from self._once(why, Show("run", f"is treated as {model}: {why}"))
         yield from self.of_warnings(SYNCER, status.get("warnings", ()))
         yield from self.of_warnings("run", status.get("site_warnings", ()))
         for at, kind, site, text in status.get("events", ()):

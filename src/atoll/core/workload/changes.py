@@ -4,8 +4,8 @@ A site prints its own lines at its first step. The syncer builds the same lines 
 `atoll up` and the dashboard show those. Each line starts with its subject:
 
     batch  the gradient accumulation is divided by 4, so a step has 8 of the config's 32 samples
-    steps  about 120 at each site for the run's 120, if the 4 sites are equally fast
-    lr     1.4 times the config's, so up to 0.00028 in place of 0.0002
+    steps  about 120 per site, for the run's 120, if the 4 sites are equally fast
+    lr     1.4 times the config's: the peak is 0.00028 instead of 0.0002
     data   each site trains on different batches from the loader. ...
     model  the model received 8 samples in the first step
     start  Atoll treats the model as pretrained. If it is new, ...
@@ -147,7 +147,7 @@ class SiteChanges:
         is_advised = plan.remarks.advice and not job.ends_itself
         advice = f". For a better model, {plan.remarks.advice}" if is_advised else ""
         if assignment.division == 1:
-            return f"as in the config: {why_whole}{advice}" if why_whole else ""
+            return f"unchanged: {why_whole}{advice}" if why_whole else ""
         # A division beyond the job's accumulation includes a placeholder's.
         what = "gradient accumulation" if job.accumulation >= assignment.division else "batch"
         text = f"the {what} is divided by {assignment.division}"
@@ -188,12 +188,9 @@ class SiteChanges:
         factor, beta1_power = scaling.rate_factor, scaling.momentum_power
         if factor == 1 and scaling.beta2_power < 1 and plan.job.optimizer == "adam":
             beta2 = scaled_beta2(0.95, scaling.beta2_power)
-            return (
-                "as in the config. Adam's beta2 is raised if it is low: 0.95 would become "
-                f"{beta2:.3g}"
-            )
+            return f"unchanged. Adam's beta2 is raised if it is low: 0.95 would become {beta2:.3g}"
         if factor == beta1_power == 1:
-            return "as in the config"
+            return "unchanged"
         text = f"{factor:g} times the config's"
         configured = plan.job.learning_rate  # the peak of the schedule; 0 if unknown
         ceiling = plan.remarks.rate_ceiling or math.inf  # the factor lifts no rate above this
@@ -202,8 +199,8 @@ class SiteChanges:
             text += " while the schedule is low. "
             text += f"Its peak of {configured:.3g} is too high to raise"
         elif configured:
-            word = "but only" if peak < configured * factor else "so"
-            text += f", {word} up to {peak:.3g} in place of {configured:.3g}"
+            capped = ", but capped" if peak < configured * factor else ""
+            text += f"{capped}: the peak is {peak:.3g} instead of {configured:.3g}"
         if beta1_power > 1 and plan.job.optimizer == "adam":
             text += f". Adam's beta1 is raised to the power {beta1_power:g}"
         return f"{text}. The trainer's logs show the config's learning rate"

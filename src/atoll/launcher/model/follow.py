@@ -103,9 +103,10 @@ def follow(model: nn.Module, *, invite: str | Path | Invite) -> FollowedRun:
     """Repeatedly load the merged model during a run, to evaluate it or to generate with it.
 
     `model` needs the same architecture as the learners' model. Its weights are overwritten.
-    `invite` is the invite file or the run's folder::
+    `invite` is an invite file or the run's folder. `stop` needs the folder, or an operator's
+    invite::
 
-        run = atoll.follow(model, invite="run.invite")
+        run = atoll.follow(model, invite="reef")
         for tokens in run:
             if is_good_enough(model):
                 run.stop()

@@ -76,6 +76,10 @@ def test_dashboard_follows_a_run_through_a_restart(tmp_path: Path, dashboard: An
         until(lambda: "training" in text(dashboard, "#learners tr"), "anna, merged")
         until(lambda: "ben" in text(dashboard, "#learners"), "ben")
         assert HOSTILE in text(dashboard, "#learners"), "a text, and nothing more"
+        assert not text(dashboard, "#totals"), "it is folded away"
+        dashboard.find_element("css selector", "#expert > summary").click()
+        width = "return document.querySelector('#traffic canvas').clientWidth"
+        until(lambda: dashboard.execute_script(width) > 300, "an unfolded chart")
         steps = text(dashboard, "#totals")
         merger.round()
         until(lambda: text(dashboard, "#totals") != steps, "numbers that move")
