@@ -34,7 +34,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
-LEFT_OUT = ("transformers", "lightning", "jax", "on_ray", "fused_loops", "__main__")
+LEFT_OUT = ("transformers", "lightning", "jax", "fine_tune", "on_ray", "fused_loops", "__main__")
 """Modules of Atoll that are left out."""
 LIVE_AS_LONG_AS_PYTEST = ("multiprocessing.forkserver", "multiprocessing.resource_tracker")
 LAST_EXITS_S = 3.0

@@ -20,7 +20,7 @@ import soft_gpu
 import warm
 from atoll.cli import gpu_check, main
 from atoll.demo.gpu_check import checks
-from atoll.demo.gpu_check.checks import Probe, Results, Trained
+from atoll.demo.gpu_check.checks import Probe, Results, TrainingResult
 from lab import wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -37,7 +37,9 @@ def test_speed_up_needs_two_gpus(
 ) -> None:
     monkeypatch.setattr(gpu_check, "PACKAGES", ("torch",))
     probe = replace(TWO_GPUS, gpus=gpus)
-    results = Results("gpt", probe, 750, alone=Trained(3.0, 80), pair=Trained(3.0, 50))
+    results = Results(
+        "gpt", probe, 750, alone=TrainingResult(3.0, 80), pair=TrainingResult(3.0, 50)
+    )
     (line,) = [line for line in gpu_check.report_lines(results) if "speed-up" in line]
     assert says in line
 

@@ -61,7 +61,7 @@ class Probe:
 
 
 @dataclass(frozen=True)
-class Trained:
+class TrainingResult:
     """The result of one training."""
 
     loss: float
@@ -85,8 +85,8 @@ class Results:
     probe: Probe | None = None
     steps: int | None = None
     has_doctor_passed: bool = False
-    alone: Trained | None = None
-    pair: Trained | None = None
+    alone: TrainingResult | None = None
+    pair: TrainingResult | None = None
     gain_kept: float | None = None
     back_after_s: float | None = None
     """The time from the kill to that site's next step."""
@@ -158,7 +158,9 @@ class _Checks:
 
     def _train_alone(self, train: tuple[str, ...]) -> None:
         self._run(*train)
-        self._results.alone = Trained(float(self._read("alone.loss")), self._train_s("alone"))
+        self._results.alone = TrainingResult(
+            float(self._read("alone.loss")), self._train_s("alone")
+        )
 
     def _run_doctor(self, probe: Probe) -> None:
         torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
@@ -186,7 +188,7 @@ class _Checks:
                 subprocess.run(down, cwd=self._folder, capture_output=True, check=False)
         self._run(*SCRIPT, "score", self._model, "check-model")
         loss = float(self._read("check-model.loss"))
-        self._results.pair = Trained(loss, self._train_s("here", VICTIM))
+        self._results.pair = TrainingResult(loss, self._train_s("here", VICTIM))
         if not killed:
             raise _CheckFailedError(f"{VICTIM} took too few steps to be killed")
         ((killed_pid, killed_s),) = killed

@@ -30,7 +30,7 @@ WINDOW_CHARACTERS = 8 * NUM_TOKENS
 PROBE_STEPS = 6
 
 
-class Windows(torch.utils.data.Dataset[dict[str, list[int]]]):
+class TokenizedTexts(torch.utils.data.Dataset[dict[str, list[int]]]):
     """Pieces of text, which are tokenized when they are read."""
 
     def __init__(self, texts: list[str], tokenizer: Any) -> None:
@@ -97,8 +97,8 @@ def make_trainer(model_name: str, name: str, steps: int, adapter: str = "") -> A
     return transformers.Trainer(
         model,
         arguments,
-        train_dataset=Windows(texts[NUM_HELD_OUT:], tokenizer),
-        eval_dataset=Windows(texts[:NUM_HELD_OUT], tokenizer),
+        train_dataset=TokenizedTexts(texts[NUM_HELD_OUT:], tokenizer),
+        eval_dataset=TokenizedTexts(texts[:NUM_HELD_OUT], tokenizer),
         processing_class=tokenizer,
         data_collator=transformers.default_data_collator,
     )
