@@ -41,4 +41,4 @@ def test_iid_data_is_learned_as_well_as_before(task: Classifier) -> None:
 
 
 def test_docs_have_the_table_of_the_stored_results() -> None:
-    assert study.table() in (study.RESULTS.parents[2] / "docs" / "results.md").read_text()
+    assert study.table() in (study.RESULTS.parents[2] / "docs/concepts/results.md").read_text()

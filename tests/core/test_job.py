@@ -89,6 +89,6 @@ def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
     lines = lines_of(sites)
     subjects = [line.split()[0] for line in lines]
     assert subjects == ["steps", "lr", "data", "model", "start", "job", "files"]
-    assert "about 50 at each" in lines[0] and said in lines[1] and "b: it writes" in lines[6]
-    assert "counts as pretrained" in lines[4] and "--start new" in lines[4]
+    assert "about 50 per site" in lines[0] and said in lines[1] and "b: it writes" in lines[6]
+    assert "the model as pretrained" in lines[4] and "--start new" in lines[4]
     assert 'training = "supervised"' in lines[5] and "[job]" in lines[5]

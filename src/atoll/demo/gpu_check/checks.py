@@ -57,6 +57,7 @@ class Probe:
     loss: float
     """The held-out loss of the untrained model."""
     start_s: float
+    """The CPU time of the script's imports."""
     step_s: float
 
 
@@ -175,7 +176,7 @@ class _Checks:
             steps = self._steps_of(VICTIM)
             if len(steps) >= kill_step and not killed:
                 self._say(f"  killing the site {VICTIM}")
-                killed.append((steps[-1][0], time.time()))
+                killed.append((steps[-1][0], time.monotonic()))
                 os.kill(steps[-1][0], signal.SIGKILL)
 
         sites = ("--site=here", "--site=here")

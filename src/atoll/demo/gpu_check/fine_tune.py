@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 import peft
-import psutil
 import torch
 import transformers
 
@@ -53,8 +52,8 @@ class StepLog(transformers.TrainerCallback):  # type: ignore[misc]
         self.times_s: list[float] = []
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
-        """Append a line with this process's ID and the time."""
-        self.times_s.append(time.time())
+        """Append a line with this process's ID, and the time on the machine's monotonic clock."""
+        self.times_s.append(time.monotonic())
         with self.path.open("a") as file:
             print(os.getpid(), self.times_s[-1], file=file)
 
@@ -116,7 +115,7 @@ def describe(device: torch.device) -> dict[str, Any]:
 
 def probe(model_name: str, path: Path) -> None:
     """Write what `checks.Probe` has."""
-    imports_s = time.time() - psutil.Process().create_time()
+    imports_s = time.process_time()
     trainer, log = make_trainer(model_name, "probe", PROBE_STEPS), StepLog(Path("probe.steps"))
     loss = trainer.evaluate()["eval_loss"]
     trainer.add_callback(log)
