@@ -32,7 +32,7 @@ def test_run_can_be_started_from_python(tmp_path: Path, is_shared: bool) -> None
             return not learner.step(tokens=4)
 
         until(trains, "the end of the run", 120.0)
-        assert "is trained" in learner.why_over
+        assert "has been trained on" in learner.why_over
 
 
 def test_two_runs_in_a_place_need_different_names(tmp_path: Path) -> None:
