@@ -16,6 +16,8 @@ import warm
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a warm server")
 WAITS = "import sys; print('ready', flush=True); sys.stdin.read()"
+SLEEPS = "import time\nprint('ready', flush=True)\nwhile True: time.sleep(0.05)"
+"""Python only handles a signal that comes just before a blocking call when that call returns."""
 
 
 def start(code: str, environment: Mapping[str, str] = os.environ) -> subprocess.Popen[str]:
@@ -46,7 +48,7 @@ def test_fork_ends_like_a_new_python(code: str) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_signal_ends_the_fork(number: int) -> None:
-    with start(WAITS) as process:
+    with start(SLEEPS) as process:
         assert process.stdout.readline() == "ready\n"
         assert warm.fork_of(process.pid) != process.pid
         process.send_signal(number)

@@ -243,7 +243,7 @@ def test_retiring_the_site_lets_the_run_go_on() -> None:
     run["b"].kill()
     run.go(200)
     run.world.syncer.tell(ev.RetireAsked("b"))
-    assert "is trained" in ended(run)["why"]
+    assert "has been trained on" in ended(run)["why"]
 
 
 @pytest.mark.slow

@@ -68,12 +68,22 @@ def stand_in(address, how):
     for number in PASSED_ON:
         signals.signal(number, lambda number, _: pass_on(pid, number))
     signals.pthread_sigmask(signals.SIG_UNBLOCK, PASSED_ON)
-    code = int(server.recv(100) or -signals.SIGKILL)
+    code = int(receive(server) or -signals.SIGKILL)
     if code < 0:
         if code != -signals.SIGKILL:
             signals.signal(-code, signals.SIG_DFL)
         os.kill(os.getpid(), -code)
     os._exit(code)
+
+
+def receive(server):
+    """Wake up now and then, or a signal that comes just before the call would never be handled."""
+    server.settimeout(0.5)
+    while True:
+        try:
+            return server.recv(100)
+        except TimeoutError:
+            continue
 
 
 def pass_on(pid, number):
