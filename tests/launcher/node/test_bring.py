@@ -29,10 +29,14 @@ def python(tmp_path: Path) -> Path:
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "env"], check=True)
     python = tmp_path / "env/bin/python"
     assert run(python, "-m", "pip", "install", "rich==13.0.0", "h11==0.14.0").returncode == 0
-    (packages,) = tmp_path.glob("env/lib/*/site-packages")
-    (packages / "torch-2.7.dist-info").mkdir()
-    (packages / "torch-2.7.dist-info/METADATA").write_text("Name: torch\nVersion: 2.7\n")
+    pretend_to_have(python, "torch", "2.7")
     return python
+
+
+def pretend_to_have(python: Path, name: str, version: str) -> None:
+    (packages,) = python.parents[1].glob("lib/*/site-packages")
+    (folder := packages / f"{name}-{version}.dist-info").mkdir()
+    (folder / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
 
 
 def bring_to(python: Path, *requirements: str) -> subprocess.CompletedProcess[str]:
@@ -44,9 +48,13 @@ def bring_to(python: Path, *requirements: str) -> subprocess.CompletedProcess[st
     )
 
 
+def exported_by(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
+    assert done.returncode == 0, done.stderr
+    return dict(word.split("=", 1) for word in shlex.split(done.stdout)[1:])
+
+
 def test_only_atolls_own_processes_see_the_newer_package(python: Path) -> None:
-    done = bring_to(python, "rich>=13.8", "msgspec>=0.19")
-    variables = dict(word.split("=", 1) for word in shlex.split(done.stdout)[1:])
+    variables = exported_by(bring_to(python, "rich>=13.8", "msgspec>=0.19"))
     assert run("sh", "-c", scripts.program("atoll.sh"), **variables).stdout.strip() != "13.0.0"
     of_supervisor = f"{variables['ATOLL_OWN_PACKAGES']}:{variables['PYTHONPATH']}"
     path = os.pathsep.join(trainers_path(variables | {"PYTHONPATH": of_supervisor}))
@@ -59,3 +67,11 @@ def test_conflict_in_the_trainers_process_is_refused_with_a_fix_that_works(pytho
     assert refused.returncode and "has h11 0.14.0" in refused.stderr
     assert run(*shlex.split(refused.stderr.rpartition("there: ")[2])).returncode == 0
     assert bring_to(python, "h11>=0.16").returncode == 0
+
+
+def test_trainer_with_too_new_a_numpy_goes_without_numba(python: Path) -> None:
+    pretend_to_have(python, "numpy", "99.0")
+    variables = exported_by(bring_to(python, "numba>=0.59", "numpy>=1.26"))
+    in_syncer = run(python, "-c", "import numba", PYTHONPATH=variables["ATOLL_OWN_PACKAGES"])
+    in_trainer = run(python, "-c", "import numba", PYTHONPATH=variables["PYTHONPATH"])
+    assert in_syncer.returncode == 0 and "No module named 'numba'" in in_trainer.stderr

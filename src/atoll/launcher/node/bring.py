@@ -45,8 +45,8 @@ IN_TRAINER = (
     "websockets",
 )
 """The dependencies that Atoll imports in the trainer's process."""
-NEVER_REPLACED = ("torch", "numpy")
-"""Even Atoll's own processes use the installed ones, because they are large."""
+OPTIONAL = "numba"
+"""It only makes Atoll faster, and it supports a new NumPy or Python only after some months."""
 FRAMEWORKS = ("torch", "jax")
 PIP_OPTIONS = ("--no-cache-dir", "--only-binary=:all:", "--no-user", "--no-input", "--retries=1")
 HOW_TO_ACTIVATE = "let --setup install your trainer, or activate its environment"
@@ -135,20 +135,25 @@ def _install(missing: list[str], requirements: list[str], folder: Path, may_repl
 
     pip works in a temporary folder that is renamed at the end, so `folder` is never incomplete.
     """
-    pinned = {name: _version_of(name) for name in NEVER_REPLACED if _version_of(name)}
-    _refuse_to_replace([each for each in missing if _name_in(each) in pinned])
+    kept = ("torch",) if may_replace else ("torch", "numpy")  # torch is too large to download again
+    pins = [f"{name}=={_version_of(name)}" for name in kept if _version_of(name)]
+    _refuse_to_replace([each for each in missing if _name_in(each) in kept])
     print(f"atoll: installing {', '.join(missing)} into {folder}", file=sys.stderr)
     with TemporaryDirectory(prefix="draft-", dir=folder.parent) as drafts:
         report, draft = Path(drafts, "report.json"), Path(drafts, "packages")
-        pins = [f"{name}=={version}" for name, version in pinned.items()]
+        draft.mkdir()
         # With --target alone, pip would ignore what is installed, and download torch again.
         # So a dry run finds out what is needed, and a second call installs exactly that.
-        _pip(missing, "--dry-run", f"--report={report}", *requirements, *pins)
+        dry_run = ("--dry-run", f"--report={report}", *pins)
+        if not _try_pip(*dry_run, *requirements):
+            print(f"atoll: trying again without {OPTIONAL}", file=sys.stderr)
+            _pip(missing, *dry_run, *(each for each in requirements if _name_in(each) != OPTIONAL))
         chosen = (each["metadata"] for each in json.loads(report.read_bytes())["install"])
         versions = [f"{each['name']}=={each['version']}" for each in chosen]
         if not may_replace:
             _refuse_to_replace(versions)
-        _pip(missing, "--no-deps", "--no-compile", f"--target={draft}", *versions)
+        if versions:
+            _pip(missing, "--no-deps", "--no-compile", f"--target={draft}", *versions)
         files = (path.relative_to(draft) for path in draft.rglob("*") if not path.is_dir())
         names = "".join(f"{folder.name}/{file}\0" for file in files)
         folder.with_suffix(".files").write_bytes(os.fsencode(names))  # for deleting.sh
@@ -157,15 +162,21 @@ def _install(missing: list[str], requirements: list[str], folder: Path, may_repl
 
 def _pip(missing: list[str], *arguments: str) -> None:
     """Run `pip install` with these arguments. `missing` is only for the error message."""
-    # Nothing is installed into the environment itself, so turn off pip's checks that protect it.
-    env = {**os.environ, "PIP_REQUIRE_VIRTUALENV": "0", "PIP_BREAK_SYSTEM_PACKAGES": "1"}
-    command = [*_pip_command(), "install", "--quiet", "--disable-pip-version-check", *PIP_OPTIONS]
-    if subprocess.run([*command, *arguments], env=env, stdout=sys.stderr, check=False).returncode:
+    if not _try_pip(*arguments):
         names = " ".join(map(shlex.quote, missing))
         _refuse(
             "pip can't get the packages that Atoll needs. If this machine has no package index, "
             f"let --setup export PIP_INDEX_URL or PIP_FIND_LINKS, or install them yourself: {names}"
         )
+
+
+def _try_pip(*arguments: str) -> bool:
+    """Run `pip install` with these arguments, and return whether it has succeeded."""
+    # Nothing is installed into the environment itself, so turn off pip's checks that protect it.
+    env = {**os.environ, "PIP_REQUIRE_VIRTUALENV": "0", "PIP_BREAK_SYSTEM_PACKAGES": "1"}
+    command = [*_pip_command(), "install", "--quiet", "--disable-pip-version-check", *PIP_OPTIONS]
+    done = subprocess.run([*command, *arguments], env=env, stdout=sys.stderr, check=False)
+    return done.returncode == 0
 
 
 def _pip_command() -> list[str]:
