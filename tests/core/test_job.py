@@ -73,7 +73,7 @@ def test_every_reason_for_a_whole_batch_has_words() -> None:
     ("ceiling", "said"),
     [
         (1.0, "config's: the peak is 0.2 instead of 0.1"),
-        (0.15, "but capped: the peak is 0.15 instead of 0.1"),
+        (0.15, "but capped for stability: the peak is 0.15 instead of 0.1"),
         (0.05, "peak of 0.1 is too high to raise"),
     ],
 )

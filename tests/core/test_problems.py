@@ -38,7 +38,7 @@ def test_every_audience_gets_a_message(problem: Problem, audience: Audience) -> 
 @each_problem
 def test_users_of_up_get_no_advice_for_runs_by_hand(problem: Problem) -> None:
     text = explain(problem, UP)
-    assert {*re.findall(r"atoll (\w+)", text)} <= {"up", "down"}
+    assert {*re.findall(r"atoll (\w+)", text)} <= {"up", "down", "logs"}
     assert "restart the" not in text
 
 

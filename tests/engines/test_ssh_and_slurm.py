@@ -100,7 +100,7 @@ def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: 
     others = user.atoll("down reef --site ssh://a", 2).rpartition("this command: ")[2]
     said = user.atoll(f"down reef --site ssh://a {others}")
     assert (
-        "the model is in reef-model, and has been verified" in said
+        "the model is in reef-model, and its checksums are verified" in said
         and "can't shut down ssh://" in said
     )
     assert user.has_learned()

@@ -92,7 +92,7 @@ def test_one_large_checkpoint_comes_home_and_no_file_is_lost(
         assert texts_in(Path("reef-output", name)) | texts_in(left / "work") == files
         of_checkpoints = {path: text for path, text in files.items() if "checkpoint-" in path}
         assert of_checkpoints.items() <= texts_in(left / "work").items(), "they can't resume"
-    assert not (Path.home() / ".atoll").exists() and "you need these too" in said[0]
+    assert not (Path.home() / ".atoll").exists() and "only need these to resume" in said[0]
 
 
 def test_runs_best_checkpoint_comes_home_from_any_site(engine: Engine) -> None:

@@ -170,7 +170,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         print(line)
     if teardown.model:
         is_last = "" if teardown.problems else ". It is the run's last model"
-        print(f"the model is in {teardown.model}, and has been verified{is_last}")
+        print(f"the model is in {teardown.model}, and its checksums are verified{is_last}")
         print(f"  it has {teardown.training_in_model}")
         if teardown.is_partial:
             print(

@@ -141,11 +141,10 @@ def _site_and_cost_lines(account: Account) -> list[str]:
 
 def _share_in_model(status: Status) -> str:
     """A sentence that says how much of the sites' training is in the model."""
-    text = f"{share_merged(status)} of the sites' training is in the model"
     # "epoch" counts the syncer's starts. If the syncer has restarted, some training from just
     # before that may never have been reported.
-    is_exact = status.get("epoch", 1) == 1
-    return text if is_exact else f"{text}, as far as the restarted syncer has heard"
+    about = "" if status.get("epoch", 1) == 1 else "about "
+    return f"{about}{share_merged(status)} of the sites' training is in the model"
 
 
 def share_merged(status: Status) -> str:

@@ -99,8 +99,12 @@ def explain(problem: problems.Problem, to: Audience) -> str:
                 f"--steps {first_steps + second_steps} --data non-iid"
             )
         case problems.SitesMissing(sites, labels, can_remove):
+            logs = to.choose(up=f"`atoll logs {to.run} {sites[0]}`", by_hand="the site's log")
             fix = f". If a site isn't coming back: {_remove(sites[0], to)}" if can_remove else ""
-            return f"missing {enumerated(labels)}. Check the affected machines and their logs{fix}"
+            return (
+                f"missing {enumerated(labels)}. Check {logs}. If a machine is running, but its "
+                f"site doesn't restart by itself: {_restart_sites(to)}{fix}"
+            )
         case problems.SitesAwaited(sites, left_s, is_merging_paused, can_remove):
             text = f"waiting for {enumerated(sites)} to train the rest"
             if is_merging_paused:

@@ -259,7 +259,7 @@ class LaunchCore:
             self.awaited_sites = {}
             if self._training_changes:
                 yield Show(
-                    "run", f"has started. This is {HEADING}:", "\n".join(self._training_changes)
+                    "run", f"is training. This is {HEADING}:", "\n".join(self._training_changes)
                 )
 
     def _has_remaining_site(self) -> bool:

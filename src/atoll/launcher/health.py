@@ -60,7 +60,7 @@ def with_restarts_noted(status: Status, states: Mapping[str, PartState], repeat:
     """
     if "health" not in status:
         return status
-    status = worded_for(status, Audience("up", repeat))
+    status = worded_for(status, Audience("up", repeat, run=status.get("run", "RUN")))
     missing, why = status.get("missing", []), status["health"]["why"]
     is_only_problem = {*status.get("troubles", ())} <= {*missing} and not status.get("trouble")
     if missing and is_only_problem and all(_is_starting(states.get(name)) for name in missing):

@@ -131,10 +131,10 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
 def _describe_leftovers(engine: Engine, folder: str, files: Collection[PartFile]) -> str:
     """A sentence that tells the user which files remain in a folder, and how to get them."""
     largest = printable(str(max(files, key=lambda file: file.num_bytes).path))
-    what = f"{len(files)} files, such as {largest}" if len(files) > 1 else largest
-    sentence = f"left {what} ({_format_size(files)}) in {folder} on {engine.on}"
+    what = f"{largest} and {len(files) - 1} more" if len(files) > 1 else largest
+    sentence = f"left {what} ({_format_size(files)} in all) in {folder} on {engine.on}"
     if any(CHECKPOINT.search(str(file.path)) for file in files):
-        sentence += ". To resume from one of its checkpoints, you need these too"
+        sentence += ". You only need these to resume from one of the trainer's own checkpoints"
     if command := engine.copy_command(folder):
         sentence += f". To get them: {command}"
     return sentence

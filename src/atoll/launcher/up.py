@@ -185,7 +185,7 @@ class Launch:
 
     def _start_syncer(self, syncer: Part, is_already_up: bool) -> Iterator[Progress]:
         """Start the syncer unless it is up, and wait until it answers."""
-        yield self._set_doing("starting the syncer")
+        yield self._set_doing("checking the syncer" if is_already_up else "starting the syncer")
         self.began_s = time.monotonic()
         self.core.notices.show_events_after(time.time())
         if not is_already_up:

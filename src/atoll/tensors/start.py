@@ -50,7 +50,7 @@ def start_of(
     is_mostly_frozen = num_frozen_values > layout.numel
     has_frozen_norms = num_frozen > 0 and not norms
     if is_mostly_frozen or has_frozen_norms:
-        return "adapter", f"{num_frozen} of its tensors are frozen"
+        return "adapter", f"the base model has {num_frozen} frozen tensors"
     if not norms:
         # The settings for trained models are safe for both: a new model only learns more slowly.
         return "unknown", "it has no norm layers to judge by"

@@ -167,7 +167,8 @@ def findings(state: WorkloadState) -> list[str]:
             "another of its inputs was the same"
         )
     elif count := state.num_batch_mismatches:
-        lines.append(f"the sites trained on different batches, as they should ({count:,} compared)")
+        checks = f"{count:,} spot check{'s' * (count > 1)}"
+        lines.append(f"the sites trained on different batches, as they should ({checks})")
     elif len(state.sites) > 1:
         lines.append("whether the sites' batches differ is unknown: none could be compared")
     if len(state.sites) > 1 and state.loops.slicings and not is_length_as_planned(state):

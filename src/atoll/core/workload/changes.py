@@ -199,10 +199,11 @@ class SiteChanges:
             text += " while the schedule is low. "
             text += f"Its peak of {configured:.3g} is too high to raise"
         elif configured:
-            capped = ", but capped" if peak < configured * factor else ""
+            capped = ", but capped for stability" if peak < configured * factor else ""
             text += f"{capped}: the peak is {peak:.3g} instead of {configured:.3g}"
         if beta1_power > 1 and plan.job.optimizer == "adam":
-            text += f". Adam's beta1 is raised to the power {beta1_power:g}"
+            beta1 = 0.9**beta1_power
+            text += f". Adam's beta1 is lowered for the fewer steps: 0.9 would become {beta1:.2g}"
         return f"{text}. The trainer's logs show the config's learning rate"
 
     def _model(self) -> str:

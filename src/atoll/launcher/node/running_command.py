@@ -134,7 +134,7 @@ class _RunningCommand:
                 return  # it hasn't begun to join in time
             elif elapsed_s > self._next_reminder_s:
                 self._next_reminder_s *= 2
-                text = "the command hasn't joined the run after %.0f s: %s"
+                text = "the command hasn't joined after %.0f s, but may still be loading: %s"
                 log.info(text, elapsed_s, program.why_not_joining(attempt))
         attempt.exit_code = self._process.poll()
 

@@ -16,20 +16,21 @@ def collate(samples):
     return {"input_ids": tokens, "labels": tokens.masked_fill(tokens == 0, -100)}
 
 
-rate, _, output = sys.argv[1:]
-cache = tempfile.mkdtemp(dir=".")
-stream = StreamingDataset(remote="mds", local=cache, shuffle=True, batch_size=16)
-model = HuggingFaceModel(AutoModelForCausalLM.from_pretrained("inputs/llama").float())
-Trainer(
-    model=model,
-    train_dataloader=StreamingDataLoader(stream, 16, collate_fn=collate, num_workers=1),
-    max_duration="1ep",
-    optimizers=DecoupledAdamW(model.parameters(), float(rate)),
-    schedulers=CosineAnnealingWithWarmupScheduler("20ba"),
-    seed=17,
-    run_name="tiny",
-    save_folder=output,
-    save_interval="30ba",
-    autoresume=True,
-    progress_bar=False,
-).fit()
+if __name__ == "__main__":
+    rate, _, output = sys.argv[1:]
+    cache = tempfile.mkdtemp(dir=".")
+    stream = StreamingDataset(remote="mds", local=cache, shuffle=True, batch_size=16)
+    model = HuggingFaceModel(AutoModelForCausalLM.from_pretrained("inputs/llama").float())
+    Trainer(
+        model=model,
+        train_dataloader=StreamingDataLoader(stream, 16, collate_fn=collate, num_workers=1),
+        max_duration="1ep",
+        optimizers=DecoupledAdamW(model.parameters(), float(rate)),
+        schedulers=CosineAnnealingWithWarmupScheduler("20ba"),
+        seed=17,
+        run_name="tiny",
+        save_folder=output,
+        save_interval="30ba",
+        autoresume=True,
+        progress_bar=False,
+    ).fit()
