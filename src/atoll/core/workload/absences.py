@@ -16,7 +16,7 @@ Whether the run waits for a site to come back depends on how it went away:
     the site                                   is missing               `Missing.wont_return`
     was lost, or left in the middle            yes                      false
     left after its loop had ended              only with non-IID data   true
-    gave up: its command has failed permanently   yes                      true
+    gave up: its command won't be restarted    yes                      true
 
 Nothing here changes the state. `records.py` does that when it applies the log's records.
 """

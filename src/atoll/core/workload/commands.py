@@ -3,7 +3,7 @@
     command       means                                   record
     SitesListed   `atoll up` is starting these sites      `listed`
     Finished      a site's command has succeeded          `finished` (`loop_ends.py`)
-    GaveUp        a site's command has failed permanently    `gave_up`
+    GaveUp        a site's command won't be restarted     `gave_up`
     RetireAsked   the user has typed `atoll remove`       `retired`
 
 Nothing here changes the state. `records.py` does that when it applies the records.

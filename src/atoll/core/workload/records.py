@@ -10,7 +10,7 @@ strings. The same code applies a record live and after a restart, so both give t
     listed        `atoll up` has started these sites       `commands.py`
     finished      a site's loop has ended by itself        `loop_ends.py`
     retired       a site is no longer expected             `commands.py`
-    gave_up       a site's command has failed permanently     `commands.py`
+    gave_up       a site's command won't be restarted      `commands.py`
     lease, read   samples were leased, or are merged       `orders.py`
     seat          how far a seat has read streamed data    `orders.py`
     loop          which seat a plain loop has              `loop_seats.py`
