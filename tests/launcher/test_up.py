@@ -566,3 +566,11 @@ def test_training_is_only_repeated_if_that_may_help(
     code = command("up", "--name", "reef", "--site", "here", "--", *launcher.split(), "train.py")
     assert len(Path("starts").read_text()) == num_starts and code in codes
     assert command("down", "reef") == 0
+
+
+@pytest.mark.extended
+def test_sites_on_one_machine_do_not_collide_on_their_launchers_port() -> None:
+    Path("train.py").write_text(script_with_loader(1000))  # its last round is under 5%
+    torchrun = ("torchrun", "--nproc-per-node", 2, "--master-port", free_port(), "train.py")
+    assert command("up", "--name", "reef", "--site", "here", "--site", "here", "--", *torchrun) == 0
+    assert command("down", "reef") == 0

@@ -161,7 +161,7 @@ class Part(msgspec.Struct, frozen=True):
 
     @property
     def master_port(self) -> int:
-        """The port for torch.distributed, from 10,002 to 19,999.
+        """The port for torch.distributed at a site with several nodes, from 10,002 to 19,999.
 
         It is derived from the names, so a site's nodes agree on it without talking, and two sites
         on one machine almost always get different ports.

@@ -117,14 +117,15 @@ def _copy_variables(uploaded: AtollCopy | None) -> _CopyVariables:
 def _environment_of(part: Part) -> dict[str, str]:
     """The environment variables that are the same on all of a part's nodes, except its secrets."""
     settings = part.table
-    port = str(part.master_port)
     # UNDER_UP tells Atoll in the command's processes that `atoll up` has started them.
     env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **settings.env}
     if settings.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
         env["NNODES"] = env["PET_NNODES"] = str(settings.nodes)
-        env["MASTER_PORT"] = env["PET_MASTER_PORT"] = port
-    elif not part.is_syncer:  # the default port may be taken by another site on this machine
-        env["PET_MASTER_PORT"] = port
+        env["MASTER_PORT"] = env["PET_MASTER_PORT"] = str(part.master_port)
+    elif not part.is_syncer:
+        # Let torchrun pick a free port. Sites on one machine would otherwise collide on the port in
+        # their command, or on accelerate's default.
+        env |= {"PET_STANDALONE": "1", "PET_LOCAL_ADDR": "127.0.0.1"}
     if settings.num_gpus and not part.is_syncer:
         env["PET_NPROC_PER_NODE"] = str(settings.num_gpus)
     return env
