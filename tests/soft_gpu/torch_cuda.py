@@ -185,6 +185,18 @@ def _add_nccl() -> None:
 
         setattr(dist.ProcessGroup, name, collective)
 
+    def all_to_all(group: dist.ProcessGroup, outputs: Any, inputs: Any, *options: Any) -> Any:
+        """Unlike gloo, NCCL takes a list of tensors with different sizes."""
+        sizes = [[part.numel() for part in parts] for parts in (outputs, inputs)]
+        sent = torch.cat([part.flatten() for part in inputs])
+        received = sent.new_empty(sum(sizes[0]))
+        work = group.alltoall_base(received, sent, *sizes, *options)
+        work.wait()
+        for output, values in zip(outputs, received.split(sizes[0]), strict=True):
+            output.copy_(values.view_as(output))
+        return work
+
+    dist.ProcessGroup.alltoall = all_to_all
     for name in ("broadcast", "allreduce", "allgather", "send", "recv"):
         refuse_host_tensors(name)
     c10d._new_process_group_helper = new_gloo_group
