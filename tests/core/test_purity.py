@@ -55,6 +55,7 @@ def test_same_seed_gives_the_same_run(here: dict[int, str]) -> None:
     assert len(set(here.values())) == len(SEEDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hash_seed", ["0", "1", "4242"])
 def test_hash_seed_changes_nothing(hash_seed: str, here: dict[int, str]) -> None:
     program = f"from core.test_purity import digest; print([digest(n) for n in {SEEDS}])"

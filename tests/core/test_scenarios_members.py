@@ -275,6 +275,7 @@ def test_every_fragment_has_one_last_round_at_the_budget() -> None:
     assert status["merged"] > 0.93 * status["trained"]
 
 
+@pytest.mark.slow
 def test_last_rounds_end_at_their_deadline_without_a_frozen_learner() -> None:
     run = sail([1.0, 1.0], K=2, run={"budget_tokens": 10_000})
     run.until(lambda: run.syncer.state.phase == "finishing", 200.0)

@@ -64,6 +64,7 @@ def test_rounds_shorten_when_an_expected_site_does_not_come() -> None:
     assert sync_interval(run.go(590.0)) == 204 and sync_interval(run.go(20.0)) <= 24
 
 
+@pytest.mark.slow
 def test_site_with_other_weights_waits_for_the_download() -> None:
     other = SiteSpec("b", STEP_S, link=link(1000), joins_at_s=1.0, weights="other")
     run = start(8e9, [THIN, other], 2000)
@@ -95,6 +96,7 @@ def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
     assert run.syncer.state.roster.members["c"].tokens_in_all_merges
 
 
+@pytest.mark.slow
 def test_restarted_syncer_asks_a_site_that_trains_although_another_is_back_first() -> None:
     other = SiteSpec("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
     run = start(8e9, [THIN, other], 2000).go(400.0)

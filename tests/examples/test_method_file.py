@@ -84,6 +84,7 @@ def both_models(recipe: Any, settings: dict[str, Any], patch: pytest.MonkeyPatch
     return [first, engine.model, file.syncer.model]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["rda", "mean", "lifted"])
 def test_engine_agrees_with_the_file(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The paper's recipe has RDA, and Atoll's the others."""

@@ -48,6 +48,7 @@ def mean(pseudo_gradients: Tensor, weights: Tensor, name: str) -> Tensor:
     return torch.tensordot(weights, pseudo_gradients, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [2e-2, 8e-2], ids=["a low learning rate", "the best one"])
 def test_two_sites_reach_data_parallel_loss_in_half_the_time(rate: float) -> None:
     task = replace(TASK, optimizer=lambda model: torch.optim.AdamW(model.parameters(), rate))
@@ -108,6 +109,7 @@ def test_callers_functions_decide_the_model(options: dict[str, Any]) -> None:
     assert weights_of(model).equal(weights_of(SHORT.first_model(0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["killed", "replaced", "cut off", "hung"])
 def test_failing_site_comes_back_and_the_others_make_up_for_it(kind: Any) -> None:
     sites = [SimulatedSite(), SimulatedSite(failures=[Failure(kind, 40, 100)])]
@@ -116,6 +118,7 @@ def test_failing_site_comes_back_and_the_others_make_up_for_it(kind: Any) -> Non
     assert 20 < run.site_steps[1] < (99 if kind == "cut off" else run.site_steps[0] - 20)
 
 
+@pytest.mark.slow
 def test_only_a_site_without_its_disk_downloads_the_whole_model() -> None:
     def num_bytes(kind: Any) -> float:
         sites = [SimulatedSite(), SimulatedSite(failures=[Failure(kind, 200, 1)])]
@@ -125,6 +128,7 @@ def test_only_a_site_without_its_disk_downloads_the_whole_model() -> None:
     assert num_bytes("replaced") - num_bytes("killed") >= 0.8 * fp32_bytes
 
 
+@pytest.mark.slow
 def test_only_a_site_that_comes_back_warms_up() -> None:
     first_rates = []
 
@@ -140,6 +144,7 @@ def test_only_a_site_that_comes_back_warms_up() -> None:
     assert first_rates == pytest.approx([0.02, 0.02, 0.001])
 
 
+@pytest.mark.slow
 def test_thin_link_gets_fewer_rounds_and_slows_data_parallel_training() -> None:
     thin = [SimulatedSite(up_mbit_s=2e-5, down_mbit_s=2e-5)] * 2
     fast, slow = (atoll.simulate(TASK, sites, num_scores=1) for sites in (2, thin))
@@ -147,6 +152,7 @@ def test_thin_link_gets_fewer_rounds_and_slows_data_parallel_training() -> None:
     assert slow.data_parallel.seconds[-1] > 10 * slow.curve.seconds[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["endless", "sliced", "marked batch", "marked length"])
 def test_every_kind_of_loop_trains_the_rows_of_one_machine(loop: Any) -> None:
     run = atoll.simulate(replace(TASK, loop=loop, steps=30), 2, num_scores=1)

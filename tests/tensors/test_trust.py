@@ -147,6 +147,7 @@ def test_work_whose_strength_overflows_is_left_out_even_as_the_majority() -> Non
 # ---------------------------------------------------------------- guests
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     st.sampled_from([1, 2, 6]),

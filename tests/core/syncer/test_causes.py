@@ -117,6 +117,7 @@ def test_all_causes_are_listed_with_the_most_important_first() -> None:
     assert {*causes(state, "a")["troubles"]} == {"a", "c"}, "the second learner has stopped trying"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost", "data", "is_degraded"),
     [("c", "iid", False), ("b", "iid", True), ("c", "non-iid", True)],

@@ -217,6 +217,7 @@ def test_later_site_changes_neither(run: dict[str, int], name: str, job: Job) ->
 JOBS = [REEFS, DESERTS, replace(REEFS, data=replace(REEFS.data, batch_size=64, num_batches=13))]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("bcd"), st.sampled_from([*JOBS, None, "crash"]))))
 def test_nobody_changes_a_run_in_which_a_founder_trains(events: list[tuple[str, Any]]) -> None:
     run = begun(REEFS)

@@ -224,6 +224,7 @@ def test_only_a_longer_loop_reopens_the_run() -> None:
     assert run.go(10).syncer.state.phase != ENDED and scripts.rows_of("a") == 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", "ab")
 @pytest.mark.parametrize(
     ("step_s", "comes_s", "is_whole"),

@@ -195,6 +195,7 @@ def test_a_second_syncer_of_the_same_epoch_is_found(storm: Path, tmp_path: Path)
     assert "epoch 2 after 2" in wrong(verify(tape))["epochs_rise"]
 
 
+@pytest.mark.slow
 def test_a_ledger_that_loses_a_token_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -269,6 +270,7 @@ def test_tapes_without_an_end_verify_after_kills(
     assert report.ok, wrong(report)
 
 
+@pytest.mark.slow
 def test_other_decisions_of_another_version_are_only_noted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
