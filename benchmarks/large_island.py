@@ -12,7 +12,7 @@ Four real processes fine-tune a bf16 model in a run with default settings and TL
 
 Device memory is counted in a second, smaller run on the pretend GPU (`tests/pretend_gpu.py`).
 
-    python benchreadings/large_island.py [--params 5.4e8] [--ranks 4] [fsdp ddp zero3]
+    python benchmarks/large_island.py [--params 5.4e8] [--ranks 4] [fsdp ddp zero3]
 """
 
 from __future__ import annotations

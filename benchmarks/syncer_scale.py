@@ -10,7 +10,7 @@ from the end of a round until the merge is on disk. Small fragments (64 Ki param
 of the protocol, large ones (4 Mi) that of the data. There is no aim, because the result depends on
 the machine.
 
-    python benchreadings/syncer_scale.py [--quick] [--learners 2 4 8 16 32] [--seconds 12]
+    python benchmarks/syncer_scale.py [--quick] [--learners 2 4 8 16 32] [--seconds 12]
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from atoll.cli.headline import headline
 from atoll.cli.summary import json_summary
 from atoll.cli.watch import status_line, view
 from atoll.common.observe.dashboard.past import Past
@@ -113,8 +114,14 @@ def test_silent_syncer_is_shown_with_the_last_metrics():
     assert json_summary(Poll(STATUS, "x"), "reef")["state"] == "unknown"
 
 
+@pytest.mark.parametrize(("progress", "says"), [(0.74, "unknown, last at 74%:"), (0.0, "unknown:")])
+def test_unknown_progress_is_not_shown_as_zero(progress: float, says: str):
+    health = {**STATUS["health"], "state": "unknown", "progress": progress}
+    assert headline(STATUS | {"health": health}).startswith(says)
+
+
 def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
-    why = "0 of 1 required sites are live\nmissing site-a, site-b"
+    why = "no site is live\nmissing site-a, site-b"
     health = {**STATUS["health"], "why": why}
     gone = {"registered": 0, "live": 0, "away": 0, "expected": 2, "learners": {}}
     text = shown(Poll(STATUS | gone | {"health": health}))

@@ -78,7 +78,7 @@ def test_returned_learner_gets_time_for_its_first_merge() -> None:
     health = Health(PROTOCOL)
     health.judge(0.0, status(0, 0))
     health.judge(5.0, status(4, 20_000))
-    nobody = "0 of 1 required sites are live"
+    nobody = "no site is live"
     assert health.judge(90.0, status(4, 20_000, waiting=nobody, learners={}))["state"] == "stopped"
     assert health.judge(92.0, status(4, 20_000))["state"] == "healthy"
     assert health.judge(110.0, status(4, 20_000))["state"] == "stopped"

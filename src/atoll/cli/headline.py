@@ -52,7 +52,9 @@ def headline_parts(status: Status) -> tuple[str, str]:
     if is_at_rest(status):  # the run has ended or is suspended
         return state, _final_totals(status)
     if state == "unknown":  # the syncer doesn't answer, so the status is an old one
-        return f"unknown, last at {health['progress']:.0%}", health["why"]
+        # Without any old status, the progress is 0, which would look as if the training were lost.
+        last_seen = f", last at {health['progress']:.0%}" if health["progress"] else ""
+        return f"unknown{last_seen}", health["why"]
     # "stopped" means that nothing is being merged, although the run hasn't ended.
     text = state
     if state in ("degraded", "stopped") and health["for_s"] >= 1:
@@ -199,7 +201,7 @@ def metric_lines(status: Status) -> list[str]:
     merges = status["tally"]["merges"]
     # "registered" counts the sites that have joined, and "expected" also those that are missing.
     expected = max(status["registered"], status.get("expected", 0))
-    busy = f", {status['busy']} not training" if status.get("busy") else ""
+    busy = f" ({status['busy']} more connected, but not training)" if status.get("busy") else ""
     sites_line = f"{status['live']} of {expected} sites live{busy}, {merges} merges"
     traffic = status["counts"]  # as the syncer sees it, so the sites' uploads come in
     up, down = megabytes(traffic["bytes_in"]), megabytes(traffic["bytes_out"])

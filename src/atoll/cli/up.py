@@ -221,7 +221,8 @@ def up(
         source = RunSource(file=sites_in(tomllib.loads(text)), text=text, path=None, folder=folder)
     elif sites or not words or len(words) > 1:
         raise SettingsError(
-            "pass a run file, or sites and a command: atoll up --site here -- python train.py"
+            "pass a run file, or sites and a command: atoll up --site here -- python train.py. "
+            "To restart an existing run, pass its name: atoll up NAME"
         )
     elif any([name, steps, corrections, gpus, *run_options.values(), launch_table]):
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")

@@ -21,7 +21,7 @@ class Audience:
 
     started_by: Literal["up", "run", "python"]
     """`atoll up`; `atoll run` and the other commands for runs by hand; or a script by itself."""
-    repeat: str = "repeat `atoll up`"
+    repeat: str = "repeat your `atoll up` command"
     """How to tell a user of `atoll up` to run it again."""
     run: str = "RUN"
     """How to name the run in a command."""
@@ -102,8 +102,8 @@ def explain(problem: problems.Problem, to: Audience) -> str:
             logs = to.choose(up=f"`atoll logs {to.run} {sites[0]}`", by_hand="the site's log")
             fix = f". If a site isn't coming back: {_remove(sites[0], to)}" if can_remove else ""
             return (
-                f"missing {enumerated(labels)}. Check {logs}. If a machine is running, but its "
-                f"site doesn't restart by itself: {_restart_sites(to)}{fix}"
+                f"missing {enumerated(labels)}. If a site's machine is running, check {logs}. "
+                f"If the site doesn't restart by itself: {_restart_sites(to)}{fix}"
             )
         case problems.SitesAwaited(sites, left_s, is_merging_paused, can_remove):
             text = f"waiting for {enumerated(sites)} to train the rest"

@@ -112,7 +112,8 @@ def _what_to_do(states: Mapping[str, PartState], place: str, repeat: str) -> str
         return f"The standby syncer at {' or '.join(standbys)} takes over after a minute of silence"
     if syncer is None and not states:
         return (
-            f"No machine of the run answers. If this one is offline, the run continues. {if_gone}"
+            "No machine of the run answers. If your own computer is offline, the run continues. "
+            f"If the machines are off, {repeat} once they are back. {if_gone}"
         )
     if syncer is None:
         return f"The syncer's machine doesn't answer. {if_gone}: the run continues at the others"

@@ -35,7 +35,7 @@ from atoll.launcher.timeouts import POLL_S
 
 PLACES_POLL_S = 15.0
 """How often the places are polled while a site is missing or the syncer doesn't answer."""
-REPEAT_UP = "repeat `atoll up`"
+REPEAT_UP = "repeat your `atoll up` command"
 """How the advice in a run's health tells the user to start parts again."""
 
 

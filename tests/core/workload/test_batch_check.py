@@ -73,7 +73,7 @@ def test_samples_from_different_places_are_not_compared() -> None:
     report(run, "a", "moor", 16)
     assert run.core.status()["findings"] == [
         "the model has received 256 samples at a, 256 samples at b",
-        "the sites trained on different batches, as they should (1 spot check)",
+        "the sites trained on different batches, as they should (checked once)",
     ]
 
 

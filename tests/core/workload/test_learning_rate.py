@@ -170,7 +170,7 @@ def test_new_models_beta2_follows_its_batch(kind: str, accumulation: int, power:
     loops.plans = dict.fromkeys("abcd", Plan.of(job, num_sites=4))
     run.until(lambda: run["a"].step > 0)
     assert run["a"].core.state.run.scaling.beta2_power == power
-    assert ("0.95 would become 0.987" in "".join(run.syncer.status()["changes"])) == (power < 1)
+    assert ("from 0.95 to 0.987" in "".join(run.syncer.status()["changes"])) == (power < 1)
 
 
 @pytest.mark.parametrize("fixed", [1.0, 1.05, 4.0])

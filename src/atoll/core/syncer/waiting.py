@@ -132,7 +132,8 @@ def _why_too_few_sites(state: SyncerState, settings: ProtocolSettings) -> proble
     num_live = len(state.trusted_live())
     can_merge_with_fewer = settings.on_quorum_loss != "wait" and num_live > 0
     if num_live < settings.quorum and not can_merge_with_fewer:
-        return problems.SameForAll(f"{num_live} of {settings.quorum} required sites are live")
+        too_few = f"{num_live} of {settings.quorum} required sites are live"
+        return problems.SameForAll(too_few if num_live else "no site is live")
     return None
 
 

@@ -167,8 +167,8 @@ def findings(state: WorkloadState) -> list[str]:
             "another of its inputs was the same"
         )
     elif count := state.num_batch_mismatches:
-        checks = f"{count:,} spot check{'s' * (count > 1)}"
-        lines.append(f"the sites trained on different batches, as they should ({checks})")
+        times = "once" if count == 1 else f"{count:,} times"
+        lines.append(f"the sites trained on different batches, as they should (checked {times})")
     elif len(state.sites) > 1:
         lines.append("whether the sites' batches differ is unknown: none could be compared")
     if len(state.sites) > 1 and state.loops.slicings and not is_length_as_planned(state):

@@ -75,7 +75,7 @@ class EventFinder:
         if status["phase"] == ENDED:
             text = f"run {run!r} is {outcome}: {state}. To download the model: `atoll down {run}`"
             return RunEvent("ended", run, text, outcome=outcome)
-        text = f"run {run!r} is suspended: {state}. To continue, repeat `atoll up`"
+        text = f"run {run!r} is suspended: {state}. To continue, repeat your `atoll up` command"
         return RunEvent("suspended", run, text, outcome=outcome)
 
     def at_site(self, poll: Poll) -> Iterator[RunEvent]:
@@ -86,7 +86,7 @@ class EventFinder:
             text = (
                 f"run {self._run!r} has lost its syncer: {self._site} hasn't heard from it for "
                 f"{poll.silent_s:.0f} s ({poll.why}). Nothing is merged until it is back. If its "
-                "machine is gone, repeat `atoll up` without it"
+                "machine is gone, repeat your `atoll up` command without it"
             )
             yield RunEvent("syncer_lost", self._run, text, site=self._site)
 

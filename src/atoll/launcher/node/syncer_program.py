@@ -132,7 +132,8 @@ class SyncerProgram:
         if has_exited_in_order and not self.part.keeps_serving and self.saved_phase() == ENDED:
             return RUN_IS_OVER
         if got_stop_signal and self.saved_phase() == SUSPENDED:
-            return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to continue")
+            why = "the run is suspended: repeat your `atoll up` command to continue"
+            return ExitReason(site.MISTAKE, why)
         if got_stop_signal:
             return STOPPED
         # A syncer that has answered counts as having worked. Any other error is taken to be

@@ -85,7 +85,7 @@ class Watchdog:
             return HUNG if ended_for_s > SAVING_S and not node.is_writing else None
         if has_waited_too_long(part, poll):
             why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
-            return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
+            return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, {UP.repeat}")
         self._last_unended_s = now_s
         return None
 
