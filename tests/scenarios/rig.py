@@ -121,9 +121,11 @@ class Rig:
             self._path = f"{stack.enter_context(ssh_boxes(home / 'boxes', names))}:{self._path}"
         self._warm = {warm.ADDRESS: "" if scenario.is_cold else os.environ[warm.ADDRESS]}
         if scenario.has_gpu:  # its server can't be a fork of one that already has torch
-            with patch.dict(os.environ, warm.cold(soft_gpu.environment())):
+            gpu_variables = soft_gpu.environment()
+            with patch.dict(os.environ, warm.cold(gpu_variables)):
                 server = warm.server("soft_gpu.installed", "atoll", *scenario.imports)
-                self._warm = stack.enter_context(server)
+                # A fork doesn't inherit the server's variables.
+                self._warm = stack.enter_context(server) | gpu_variables
         elif scenario.imports:
             self._warm = stack.enter_context(warm.server("atoll", *scenario.imports))
         stack.callback(self._clean_up)

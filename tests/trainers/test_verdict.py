@@ -86,7 +86,7 @@ def test_every_row_is_pinned_and_in_the_table() -> None:
 
 
 TRAINS = """
-import probe, torch
+import torch
 pictures = torch.rand(12, 3, 4, 4)
 loader = torch.utils.data.DataLoader(pictures, 2, sampler=range(11, -1, -1), num_workers=1)
 model = torch.nn.Conv2d(3, 1, 1)
@@ -103,11 +103,13 @@ model(pictures)
 @pytest.mark.slow
 @pytest.mark.extended
 def test_probe_only_counts_rows_that_reach_a_backward_pass(tmp_path: Path) -> None:
-    variables = {"PYTHONPATH": str(HERE / "inside"), "PROBE_FOLDER": str(tmp_path)}
+    (tmp_path / "sitecustomize.py").write_text("import probe")  # also in the loader's worker
+    (folder := tmp_path / "written").mkdir()
+    variables = {"PYTHONPATH": f"{tmp_path}:{HERE / 'inside'}", "PROBE_FOLDER": str(folder)}
     subprocess.run(
         [sys.executable, "-c", TRAINS], env=warm.cold(os.environ | variables), check=True
     )
-    assert read_probe(tmp_path, str).processes == [Process("alone", [11, 9], [0.5, 0.5])]
+    assert read_probe(folder, str).processes == [Process("alone", [11, 9], [0.5, 0.5])]
 
 
 def test_readme_says_what_the_suite_has_found() -> None:

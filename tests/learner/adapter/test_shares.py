@@ -32,7 +32,7 @@ def test_loop_that_saves_no_time_is_stopped_and_works_with_the_suggested_mark(
         assert done.returncode == 0, done.stdout
         assert sites.call("-m", "atoll", "down", "reef", "--out", "export").returncode == 0
     assert "--accumulation 4 --max_steps 300" in done.stdout and "warns" not in done.stdout
-    assert "it received 8 samples" in done.stdout and "trained on different batches" in done.stdout
+    assert "received 8 samples" in done.stdout and "trained on different batches" in done.stdout
     check_rows(sites.steps(TWO), reef.NUM_ROWS, 16)
     check_model(tmp_path, TWO)
 

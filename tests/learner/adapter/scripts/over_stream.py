@@ -3,6 +3,7 @@
 import argparse
 import random
 import sys
+from functools import partial
 from pathlib import Path
 
 import reef
@@ -31,9 +32,8 @@ def batches_of(kind: str):
         import webdataset as wds
 
         stages = wds.batched(64, None), wds.filters.unlisted(), wds.shuffle(500)
-        dataset = wds.DataPipeline(
-            lambda: iter(reef.ROWS), *stages, wds.batched(BATCH_SIZE, torch.tensor)
-        )
+        source = partial(iter, reef.ROWS)  # a worker that isn't forked can't get a lambda
+        dataset = wds.DataPipeline(source, *stages, wds.batched(BATCH_SIZE, torch.tensor))
         return DataLoader(dataset, None, num_workers=1)
     if kind == "spawned":
         return DataLoader(Shuffled(), BATCH_SIZE, num_workers=2, multiprocessing_context="spawn")
