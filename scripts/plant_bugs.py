@@ -1,10 +1,11 @@
-"""Measures the power of the tests: plants one bug at a time, and says which stage of CI finds it.
+"""Measures the power of the tests: plants one bug at a time, and says which test of CI finds it.
 
     make test-power                         all bugs in tests/planted_bugs.toml
     make test-power BUGS="ledger skipped"   those with one of these words in their description
 
 Each bug goes into a copy of the repository. The nearest tests run first, and the first failure ends
-the search, so only a bug that survives costs a whole run of CI. Then the exit code is 1.
+the search, so only a bug that they miss costs whole stages of CI. The exit code is 1 if a bug
+survives.
 """
 
 from __future__ import annotations
@@ -58,37 +59,35 @@ def main(words: list[str]) -> int:
     for bug in bugs:
         if not bug.fits():
             sys.exit(f"{bug.file} doesn't have `{bug.right}` exactly once: update the bug")
-    stages = []
+    num_found = 0
     with tempfile.TemporaryDirectory(prefix="atoll-bugs-") as folder:
         copy = Path(folder, "atoll")
         shutil.copytree(ROOT, copy, ignore=shutil.ignore_patterns(".venv", "build", ".*_cache"))
         for bug in bugs:
             began_s = time.monotonic()
-            stage, test = search(bug, copy)
-            stages.append(stage)
-            print(f"{stage:17} {time.monotonic() - began_s:4.0f} s  {bug.what}\n{'':25}{test}")
-    num_found = sum(stage in STAGES for stage in stages)
-    print(f"of {len(bugs)} bugs, `make test` finds {stages.count('test')}, and CI {num_found}")
+            test = search(bug, copy)
+            num_found += test is not None
+            print(f"{time.monotonic() - began_s:4.0f} s  {bug.what}\n{'':8}{test or 'SURVIVED'}")
+    print(f"CI finds {num_found} of {len(bugs)} bugs")
     return int(num_found < len(bugs))
 
 
-def search(bug: Bug, copy: Path) -> tuple[str, str]:
-    """The first stage that fails with this bug, and the test."""
+def search(bug: Bug, copy: Path) -> str | None:
+    """The first test that fails with this bug, if any."""
     file = copy / "src/atoll" / bug.file
     text = file.read_text()
     file.write_text(text.replace(bug.right, bug.wrong))
     try:
-        for stage in STAGES:
-            for tests in (bug.near, "") if stage in ("test", "test-long") else ("",):
-                failed = first_failure(stage, tests, copy)
-                if failed:
-                    return stage, failed
-        return "SURVIVED", ""
+        nearest = [("test", bug.near), ("test-long", bug.near)]  # the quick, then the slow tests
+        for stage, tests in [*nearest, *((stage, "") for stage in STAGES)]:
+            if failed := first_failure(stage, tests, copy):
+                return failed
+        return None
     finally:
         file.write_text(text)
 
 
-def first_failure(stage: str, tests: str, copy: Path) -> str:
+def first_failure(stage: str, tests: str, copy: Path) -> str | None:
     """Run a stage, or only these of its tests. Returns the test that has failed, if any."""
     flags = f"-n 0 --timeout {TIMEOUT_S} {tests}" if tests else ""
     command = ["make", *NO_SETUP, stage, f"VENV={VENV}", f"PYTEST_FLAGS=-x {flags}"]
@@ -102,7 +101,7 @@ def first_failure(stage: str, tests: str, copy: Path) -> str:
     has_no_tests = "Error 5" in done.stderr  # pytest's exit code
     if done.returncode and not has_no_tests:
         sys.exit(f"make {stage} has failed outside of any test:\n{done.stdout}{done.stderr}")
-    return ""
+    return None
 
 
 if __name__ == "__main__":
