@@ -188,7 +188,7 @@ class SiteChanges:
         factor, beta1_power = scaling.rate_factor, scaling.momentum_power
         if factor == 1 and scaling.beta2_power < 1 and plan.job.optimizer == "adam":
             beta2 = scaled_beta2(0.95, scaling.beta2_power)
-            return f"unchanged. Adam's beta2 is raised if it is low, as from 0.95 to {beta2:.3g}"
+            return f"unchanged. A low beta2 of Adam is raised, for example from 0.95 to {beta2:.3g}"
         if factor == beta1_power == 1:
             return "unchanged"
         text = f"{factor:g} times the config's"
@@ -203,7 +203,8 @@ class SiteChanges:
             text += f"{capped}: the peak is {peak:.3g} instead of {configured:.3g}"
         if beta1_power > 1 and plan.job.optimizer == "adam":
             beta1 = 0.9**beta1_power
-            text += f". Adam's beta1 is lowered for the fewer steps, as from 0.9 to {beta1:.2g}"
+            text += ". Adam's beta1 is lowered for the fewer steps, "
+            text += f"for example from 0.9 to {beta1:.2g}"
         return f"{text}. The trainer's logs show the config's learning rate"
 
     def _model(self) -> str:
