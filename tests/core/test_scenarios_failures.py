@@ -286,7 +286,7 @@ def test_syncer_waits_if_all_learners_are_gone() -> None:
     run.go(100_000.0)
     assert versions(run) == before
     assert run.syncer.status()["away"] == 2
-    assert "0 of 1 required sites" in run.syncer.status()["waiting"]
+    assert "no site is live" in run.syncer.status()["waiting"]
     run["a"].start()
     run.go(60.0)
     assert gained(run, before) >= 2

@@ -843,7 +843,7 @@ def test_status_names_what_the_run_is_waiting_for() -> None:
     syncer.begin()
     assert syncer.core.status()["waiting"] == ""
     syncer.wait(60.0)
-    assert "0 of 1 required sites" in syncer.core.status()["waiting"]
+    assert "no site is live" in syncer.core.status()["waiting"]
     msgspec.json.encode(syncer.core.status())
 
 
