@@ -119,7 +119,7 @@ def test_finished_run_is_still_served_and_can_get_a_larger_budget(
         client.await_phase(ENDED)
         client.leave()
         assert process.code() == 0
-        assert "required sites" not in process.errors()
+        assert "no site is live" not in process.errors()
     with running(command) as process:
         late = Client(process.ready()["port"])
         until(lambda: late.http.status()["health"]["state"] == "finished", "it says so")
