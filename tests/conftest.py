@@ -87,3 +87,11 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     places = {name: place for place, name in enumerate(LONGEST_FILES)}
     items.sort(key=lambda item: places.get(item.path.name, len(places)))
     gc.freeze()  # otherwise every full garbage collection goes through all of torch
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Freeze again after each file, because Atoll's search for a script's model unfreezes."""
+    if nextitem is None or nextitem.path != item.path:
+        gc.collect()
+        gc.freeze()

@@ -35,6 +35,7 @@ def test_run_can_be_started_from_python(tmp_path: Path, is_shared: bool) -> None
         assert "has been trained on" in learner.why_over
 
 
+@pytest.mark.slow
 def test_two_runs_in_a_place_need_different_names(tmp_path: Path) -> None:
     for home, code in (("ann", 0), ("bob", 2)):
         (tmp_path / home).mkdir()

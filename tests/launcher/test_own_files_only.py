@@ -204,6 +204,7 @@ def test_places_and_store_that_a_syncer_names_are_only_used_if_the_user_repeats_
     assert not (root / "shared/reef").exists() and not (root / "box/.atoll").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{"places": ["ssh://other"]}, {"table": {"name": "../x"}}])
 def test_what_up_has_recorded_counts_whatever_the_machines_say(
     root: Path, fields: dict[str, Any]

@@ -248,6 +248,7 @@ def test_batch_norm_statistics_are_exact_with_every_codec(
     assert torch.allclose(published["0.running_mean"], batch.mean(0), rtol=0.02)
 
 
+@pytest.mark.slow
 def test_killed_learner_comes_back_and_is_merged(world: World) -> None:
     world.start_island("ann")
     world.start_island("bob")
@@ -272,6 +273,7 @@ def test_killed_learner_comes_back_and_is_merged(world: World) -> None:
     _leave(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "world", [{"protocol": {**SETTINGS["protocol"], "K": "all"}}], indirect=True, ids=["K=all"]
 )
@@ -301,6 +303,7 @@ def test_broken_device_of_one_learner_does_not_harm_the_model(
     assert max(float(each.abs().max()) for each in published) < 100
 
 
+@pytest.mark.slow
 def test_killed_syncer_comes_back_and_merges_with_tls(world: World) -> None:
     world.start_island("ann")
     world.start_island("bob")

@@ -61,6 +61,7 @@ def test_two_sites_reach_data_parallel_loss_in_half_the_time(rate: float) -> Non
     assert TASK.score_of(run.model) == ours.score
 
 
+@pytest.mark.slow
 def test_seed_decides_the_run_and_neither_scoring_nor_the_callers_model_does() -> None:
     model = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.1), nn.Linear(16, 2))
     task, before = replace(SHORT, model=model, data=list(TASK.data)), weights_of(model)

@@ -105,6 +105,7 @@ def test_syncer_killed_in_the_last_rounds_still_ends_the_run(tmp_path: Path) -> 
         assert process.code() == 0
 
 
+@pytest.mark.slow
 def test_finished_run_is_still_served_and_can_get_a_larger_budget(
     tmp_path: Path,
 ) -> None:

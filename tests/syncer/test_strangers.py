@@ -112,6 +112,7 @@ def show_pass(connections: NewConnections, host: str) -> None:
     connections.admit(protocol)
 
 
+@pytest.mark.slow
 def test_many_addresses_do_not_multiply_the_connections_of_strangers(
     connections: NewConnections,
 ) -> None:
@@ -122,6 +123,7 @@ def test_many_addresses_do_not_multiply_the_connections_of_strangers(
     )
 
 
+@pytest.mark.slow
 def test_addresses_with_a_pass_share_a_limit_too(connections: NewConnections) -> None:
     hosts = [f"guest {number}" for number in range(100)]
     for host in hosts:

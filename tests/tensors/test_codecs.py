@@ -135,6 +135,7 @@ def test_int2_bytes_are_as_documented_and_zeros_stay() -> None:
     assert torch.equal(decode("int2", payload, 256) == 0, flat == 0)
 
 
+@pytest.mark.slow
 def test_what_int2_rounds_away_arrives_in_later_rounds() -> None:
     unsent, lost = torch.randn(1 << 15, generator=torch.Generator().manual_seed(0)), []
     for _ in range(12):

@@ -37,6 +37,7 @@ def strengths(matrix: Tensor) -> Tensor:
     return torch.linalg.svdvals(matrix.double())
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(num_rows=st.integers(1, 150), num_columns=st.integers(1, 150), seed=st.integers(0, 99))
 def test_no_direction_ends_far_above_the_strongest(
@@ -140,6 +141,7 @@ def test_lifted_changes_each_piece_of_a_matrix_separately(tile_numel: int) -> No
     assert not torch.allclose(changed, same, rtol=0, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tile_numel", [256, 1 << 22])
 def test_lifted_changes_each_expert_separately(tile_numel: int) -> None:
     """Many libraries have one tensor for all experts of a layer."""

@@ -64,6 +64,7 @@ MODELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_norms_show_whether_a_model_is_pretrained(name: str) -> None:
     assert told(MODELS[name]()) == "new"
@@ -71,6 +72,7 @@ def test_norms_show_whether_a_model_is_pretrained(name: str) -> None:
     assert told(trained(MODELS[name]())) == "trained"
 
 
+@pytest.mark.slow
 def test_pretrained_model_with_a_new_head_is_pretrained() -> None:
     body = trained(transformer())
     assert told(nn.Sequential(body, nn.LayerNorm(8), nn.Linear(8, 2))) == "trained"

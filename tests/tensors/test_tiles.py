@@ -31,6 +31,7 @@ def layout_of(given: list[tuple[tuple[int, ...], str]], P: int, tile_numel: int)
     return replace(Layout.from_specs(specs, P), tile_numel=tile_numel)
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.lists(tensors, min_size=1, max_size=8), st.integers(1, 4), st.sampled_from([256, 1024]))
 @example([(shape, use) for shape in ODD for use in ("usual", "embedding", "buffer")], 3, 512)

@@ -117,6 +117,7 @@ def test_learner_trains_through_the_store_alone(tmp_path: Path) -> None:
         assert status["tally"]["merges"] >= 6
 
 
+@pytest.mark.slow
 def test_follower_only_reads_the_store(tmp_path: Path) -> None:
     place = f"{tmp_path}/{RUN}"
     with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
@@ -215,6 +216,7 @@ def test_bad_files_are_removed_and_hurt_nobody_else(
     assert "Traceback" not in caplog.text
 
 
+@pytest.mark.slow
 def test_folder_that_is_flooded_or_stuck_does_not_hold_up_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -487,6 +487,7 @@ def test_learner_with_eight_times_as_many_tokens_per_step_is_merged() -> None:
     assert syncer.merged_names() == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_large_pseudo_gradient_is_accepted_after_a_long_outage_but_not_from_a_new_learner() -> None:
     syncer = HandSyncer("a", "b", run={"patience_s": 1e6})  # nothing is merged meanwhile
     syncer.round("a", "b")

@@ -162,6 +162,7 @@ def test_run_is_as_long_as_its_slowest_data_needs() -> None:
     assert seen["a"]["counted"] == pytest.approx(150, rel=0.1) and seen["a"]["steps"] > 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "leave"])
 def test_merging_is_paused_for_a_missing_site_and_then_the_run_is_suspended(how: str) -> None:
     run, loops = started(1, 1, **NON_IID, **STEPS, max_held_s=300.0)

@@ -118,6 +118,7 @@ def have_one_order(*sites: Trained) -> bool:
     return ours.window == theirs.window and not are_other_batches(ours.sketch, theirs.sketch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

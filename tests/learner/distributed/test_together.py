@@ -105,6 +105,7 @@ def test_four_processes_of_a_learner_have_the_same_model(islands: Islands, how: 
     assert ends[0]["tokens"] == ends[0]["steps"] * 8 * num_groups, "counted once per group"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("islands", [{"run": {"num_streams": 2}}], indirect=True)
 def test_processes_of_a_learner_share_one_stream(islands: Islands) -> None:
     islands.start_ranks("two", "streams", 2)
@@ -133,6 +134,7 @@ def test_every_process_has_the_final_parameters(islands: Islands) -> None:
     assert first["steps"] == second["steps"] == 1 and first["model"] == second["model"]
 
 
+@pytest.mark.slow
 def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
     record = islands.home / "refused.jsonl"
     islands.start_each([str(REFUSED), str(islands.home / "run.invite"), str(record)], "both", 2)

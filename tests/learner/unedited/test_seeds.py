@@ -30,6 +30,7 @@ elif __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_only_the_training_process_draws_the_same_at_two_sites(tmp_path: Path) -> None:
     (script := tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, str(script), "launch", str(script), "train"]
