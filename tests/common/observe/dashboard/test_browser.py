@@ -131,7 +131,7 @@ def test_a_saved_run_opens_without_a_syncer(
     assert "python train.py" in text(dashboard, "#printed") and HOSTILE in text(
         dashboard, "#printed"
     )
-    assert "grad_norm" in text(dashboard, "#training")
+    assert "grad_norm" in text(dashboard, "#metrics")
     smooth = "const s = document.getElementById('smoothing'); s.value = arguments[0];"
     legends = set()
     for value in ("0", "100"):
