@@ -33,7 +33,7 @@ class Environment:
         return self.folder / "bin/python"
 
     def version_of(self, package: str) -> str | None:
-        name = re.escape(package.partition("[")[0])
+        name = re.escape(package.partition("[")[0].lower().replace("_", "-"))  # as uv writes it
         found = re.search(rf"^{name}==(\S+)", self.pins, re.MULTILINE)
         return found[1] if found else None
 
