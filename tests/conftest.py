@@ -91,7 +91,11 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Freeze again after each file, because Atoll's search for a script's model unfreezes."""
+    """Keep garbage collections cheap, by calling `gc.freeze` after each test file.
+
+    Atoll calls `gc.unfreeze` to find a script's model. After a test of that, every full collection
+    would go through all of torch again.
+    """
     if nextitem is None or nextitem.path != item.path:
         gc.collect()
         gc.freeze()
