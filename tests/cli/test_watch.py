@@ -22,6 +22,7 @@ from atoll.core import problems
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text
+from atoll.launcher.overview import monitoring
 from cli.served import command, served
 
 WAITING = "1 of 2 required sites are live"
@@ -239,3 +240,16 @@ def test_ended_run_in_a_store_is_shown_from_its_invite(tmp_path):
     health = {**STATUS["health"], "state": "finished"}
     save_status(folder.blobs(), STATUS | {"phase": "ended", "health": health, "times": {}})
     assert watch(folder.invite, "--once") == 0
+
+
+def test_machine_that_is_being_set_up_is_not_taken_for_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert command("init", "reef") == 0
+    folder = RunFolder(tmp_path / "reef")
+    folder.places_file.parent.mkdir()
+    folder.places_file.write_text('[["syncer", "here"]]')  # `atoll up` writes this before the setup
+    with monitoring(folder) as monitor:
+        why = monitor.poll().status["health"]["why"]
+    assert "still setting up" in why and "gone for good" not in why

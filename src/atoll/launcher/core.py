@@ -44,7 +44,8 @@ from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import USE_BUCKET
 from atoll.launcher.following import Following
 from atoll.launcher.health import STALE_S, why_waiting, with_restarts_noted, with_unknown_health
-from atoll.launcher.known_run import NOT_THERE, KnownRun
+from atoll.launcher.known_run import KnownRun
+from atoll.launcher.node.part import NOT_THERE
 from atoll.launcher.notices import Notices
 from atoll.launcher.timeouts import ANSWER_S, START_S
 

@@ -27,8 +27,8 @@ from collections.abc import Collection, Iterator, Mapping
 from atoll.core.states import FINISHING, TRAINING, Outcome
 from atoll.launcher.actions import Action, Fail, Observation, PartAction, Show
 from atoll.launcher.config.sites import SYNCER
-from atoll.launcher.known_run import NOT_THERE, KnownRun
-from atoll.launcher.node.part import PartState
+from atoll.launcher.known_run import KnownRun
+from atoll.launcher.node.part import NOT_THERE, PartState
 from atoll.launcher.notices import Notices
 from atoll.launcher.timeouts import ANSWER_S, START_S
 

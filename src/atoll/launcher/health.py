@@ -21,7 +21,7 @@ from atoll.core.explain import Audience
 from atoll.core.wording import enumerated
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines.calls import printable
-from atoll.launcher.node.part import PartState
+from atoll.launcher.node.part import NOT_THERE, PartState
 from atoll.launcher.node.state import BestCheckpoint, LastHeard
 
 REPEAT = "repeat this command"
@@ -117,6 +117,8 @@ def _what_to_do(states: Mapping[str, PartState], place: str, repeat: str) -> str
         )
     if syncer is None:
         return f"The syncer's machine doesn't answer. {if_gone}: the run continues at the others"
+    if syncer == NOT_THERE:
+        return f"{place} has no syncer. If `atoll up` is still setting up, wait. If not, {repeat}"
     if _is_starting(syncer):
         return "The syncer is restarting"
     if syncer.is_active:

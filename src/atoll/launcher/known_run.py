@@ -25,12 +25,10 @@ from atoll.core.explain import Audience, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.health import REPEAT, UNKNOWN
-from atoll.launcher.node.part import Part, PartState
+from atoll.launcher.node.part import NOT_THERE, Part, PartState
 
 SILENT_S = 60.0
 """A place that hasn't answered for this long is *silent*: its sites may be gone."""
-NOT_THERE = PartState("stopped")
-"""The state of a part that its place doesn't know."""
 
 
 @dataclass(slots=True)

@@ -28,7 +28,7 @@ from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.found_run import FoundRun, found_run
 from atoll.launcher.health import UNKNOWN, with_restarts_noted, with_unknown_health
-from atoll.launcher.node.part import PartState
+from atoll.launcher.node.part import NOT_THERE, PartState
 from atoll.launcher.node.tunnel import CONNECT_S
 from atoll.launcher.syncer_access import read_saved_status
 from atoll.launcher.timeouts import POLL_S
@@ -67,6 +67,8 @@ class RunMonitor:
         states = self.run.states()
         if poll.answers or poll.status.get("phase") == ENDED:
             return replace(poll, status=with_restarts_noted(poll.status, states, REPEAT_UP))
+        if self.run.syncer_place in self.run.parts_by_place:  # the syncer's machine has answered
+            states.setdefault(SYNCER, NOT_THERE)
         return replace(
             poll, status=with_unknown_health(poll.status, states, self.run.syncer_place, REPEAT_UP)
         )

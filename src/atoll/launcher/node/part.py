@@ -243,3 +243,7 @@ class PartState(NamedTuple):
         """
         phases: dict[str, PartPhase] = {"running": "running", "0": "over", str(MISTAKE): "failed"}
         return PartState(phases.get(end, "stopped"), stamp, node=node_state_in(state_json))
+
+
+NOT_THERE = PartState("stopped")
+"""The state of a part that its place doesn't know."""
