@@ -8,6 +8,7 @@ from atoll.core.scaling import FINE_TUNE, NEW_GAME, NEW_MODEL, REWARDS
 from atoll.syncer.merge_choice import choose_merging
 from atoll.syncer.settings import settings_from
 from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.kernels import Rates
 from atoll.tensors.settings import OuterSettings
 
 RUN = {"run": {"run": "reef", "budget_tokens": 1}}
@@ -44,10 +45,17 @@ def test_two_sites_whose_rate_is_scaled_have_no_momentum(
 
 
 @pytest.mark.parametrize("num_sites", [1, 2])
-def test_new_model_at_two_sites_has_less_momentum(num_sites: int) -> None:
+def test_new_model_at_two_sites_never_applies_more_than_an_update_at_once(num_sites: int) -> None:
     settings = settings_from(RUN | {"protocol": {"M": num_sites}})
     merging = choose_merging(settings, layout_of(10**6), (), NEW_MODEL)
-    assert (merging.settings.rule, merging.settings.outer) == ("lifted", OuterSettings(1, 0.3))
+    rates = Rates.of(merging.settings.outer)
+    assert merging.settings.rule == "lifted" and rates.now < 1 < rates.ever
+
+
+def test_turning_momentum_off_at_two_sites_doesnt_halve_the_updates() -> None:
+    settings = settings_from(RUN | {"protocol": {"M": 2}, "outer": {"momentum": 0}})
+    merging = choose_merging(settings, layout_of(10**6), (), NEW_MODEL)
+    assert merging.settings.outer == OuterSettings(1, 0)
 
 
 def test_new_model_with_several_optimizers_gets_the_mean() -> None:

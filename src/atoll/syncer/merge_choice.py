@@ -15,12 +15,11 @@ from atoll.core.scaling import (
     MOST_SITES_WITHOUT_MOMENTUM,
     NEW_GAME,
     NOT_NEW,
-    OUTER_MOMENTUM,
     outer_momentum,
 )
 from atoll.syncer.settings import SyncerSettings, with_outer_optimizer
 from atoll.tensors import Layout
-from atoll.tensors.settings import Merging, Rule, Start
+from atoll.tensors.settings import OUTER_AT_TWO_SITES, Merging, Rule, Start
 from atoll.tensors.start import start_of
 
 
@@ -33,7 +32,7 @@ def choose_merging(
     the kind of training that the first trusted site reported. These kinds matter here:
 
         `NEW_GAME`    a new model with several optimizers: it gets the mean
-        `FINE_TUNE`   as for a new model, the outer momentum depends on the number of learners
+        `FINE_TUNE`   as for a new model, the outer optimizer depends on the number of learners
         `NOT_NEW`     (several kinds) the model is pretrained, however its weights look
     """
     training = settings.run.training_before or training  # a continued run keeps its kind
@@ -61,8 +60,7 @@ def choose_merging(
     if training == FINE_TUNE and not is_new:
         given.setdefault("momentum", outer_momentum(settings.protocol.M))
     elif rule == "lifted" and settings.protocol.M <= MOST_SITES_WITHOUT_MOMENTUM:
-        # The usual 0.5 overshoots at the best learning rate, and 0 is too slow at a low one.
-        given.setdefault("momentum", OUTER_MOMENTUM)
+        given = given or asdict(OUTER_AT_TWO_SITES)  # its two values only work as a pair
     merge = with_outer_optimizer(replace(settings.merge, rule=rule), given, settings.protocol)
     return Merging(merge, f"{reason} ({evidence})", is_new)
 
