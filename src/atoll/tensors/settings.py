@@ -87,10 +87,10 @@ OUTER_FOR_RULE: Mapping[Rule, OuterSettings] = {
 """The default outer optimizer for each merge rule. The rule `auto` means `lifted` for a new model,
 and otherwise `mean` (docs/decisions/recipe.md).
 """
-OUTER_AT_TWO_SITES = OuterSettings(lr=0.5, momentum=0.65)
-"""The outer optimizer for a new model at one or two sites. A merge applies 0.8 times its update at
-once, and later merges raise that to 1.4. Applying more than the whole update at once overshoots if
-the sites' learning rate is high (docs/decisions/recipe.md).
+OUTER_AT_TWO_SITES = OuterSettings(lr=0.6, momentum=0.6)
+"""The outer optimizer for a new model at one or two sites. A merge applies 0.96 times its update
+at once, and later merges raise that to 1.5. Applying more than the whole update at once overshoots
+if the sites' learning rate is high (docs/decisions/recipe.md).
 """
 RDA_RAMP_STEPS = 720
 """With `rda`, the outer optimizer warms up over this many training steps, because with random
