@@ -106,10 +106,10 @@ def at_two_sites(rate: float, seed: int, has_rule: bool) -> Result:
         return result_of(Encoder().at(rate, 96), [SITE] * 2, seed=seed)
 
 
-def new_at_two_sites(seed: int, has_rule: bool) -> Result:
-    """The typical case of `recipe/study.py`. Without the rule, it has the usual momentum."""
-    settings = {} if has_rule else {"outer": {"momentum": 0.5}}
-    return result_of(Decoder(peak_rate=2.8e-3).task(), [SITE] * 2, seed=seed, settings=settings)
+def new_at_two_sites(rate: float, momentum: float, seed: int, has_rule: bool) -> Result:
+    """The typical case of `recipe/study.py`. Without the rule, its outer learning rate is 1."""
+    settings = {} if has_rule else {"outer": {"lr": 1.0, "momentum": momentum}}
+    return result_of(Decoder(peak_rate=rate).task(), [SITE] * 2, seed=seed, settings=settings)
 
 
 RULES: dict[str, Callable[[int, bool], Result]] = {
@@ -124,7 +124,8 @@ RULES: dict[str, Callable[[int, bool], Result]] = {
     "beta2 is raised": pre_trained,
     "two sites have no momentum, at the best rate": partial(at_two_sites, 4e-4),
     "two sites have no momentum, at a quarter of that rate": partial(at_two_sites, 1e-4),
-    "a new model at two sites has less momentum": new_at_two_sites,
+    "a new model at two sites takes smaller outer steps": partial(new_at_two_sites, 2.8e-3, 0.5),
+    "a new model at two sites has momentum, at a low rate": partial(new_at_two_sites, 7e-4, 0.0),
 }
 
 
