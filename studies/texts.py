@@ -59,6 +59,11 @@ def load_texts(encode: Callable[[str], list[int]], context: int) -> Texts:
             parts[_fraction(name) < HELD_OUT_SHARE].append(text)
             if sum(map(len, parts[0])) > NUM_CHARACTERS:
                 break
+        if not parts[0]:
+            raise SystemExit(
+                f"this Python's standard library has no {kind}: use a complete Python, such as "
+                "one from python.org"
+            )
         train[kind], held_out[kind] = (_windows(encode, "\n\n".join(p), context) for p in parts)
     return Texts(train, held_out)
 
