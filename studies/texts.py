@@ -59,9 +59,9 @@ def load_texts(encode: Callable[[str], list[int]], context: int) -> Texts:
             parts[_fraction(name) < HELD_OUT_SHARE].append(text)
             if sum(map(len, parts[0])) > NUM_CHARACTERS:
                 break
-        if not parts[0]:
+        if not all(parts):
             raise SystemExit(
-                f"this Python's standard library has no {kind}: use a complete Python, such as "
+                f"this Python's standard library lacks its {kind}: use a complete Python, such as "
                 "one from python.org"
             )
         train[kind], held_out[kind] = (_windows(encode, "\n\n".join(p), context) for p in parts)
