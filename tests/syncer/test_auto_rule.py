@@ -52,7 +52,7 @@ def test_new_model_at_two_sites_never_applies_more_than_an_update_at_once(num_si
     assert merging.settings.rule == "lifted" and rates.now < 1 < rates.ever
 
 
-def test_turning_momentum_off_at_two_sites_doesnt_halve_the_updates() -> None:
+def test_turning_momentum_off_at_two_sites_doesnt_shrink_the_updates() -> None:
     settings = settings_from(RUN | {"protocol": {"M": 2}, "outer": {"momentum": 0}})
     merging = choose_merging(settings, layout_of(10**6), (), NEW_MODEL)
     assert merging.settings.outer == OuterSettings(1, 0)
