@@ -78,13 +78,15 @@ def assert_is_one_machines_model(lab: Machines, least_read: float = 0.95) -> Non
 
 def answering_yes(lab: Machines, words: str) -> str:
     ours, theirs = pty.openpty()
-    with lab.start_atoll(words, stdin=theirs, stdout=theirs, stderr=theirs) as process:
-        os.close(theirs)
-        os.write(ours, b"y\n")
-        said = b""
-        with suppress(OSError):  # that is how a terminal ends
-            while True:
-                said += os.read(ours, 1 << 16)
+    # Not in a `with`, which after a timeout would wait for a process whose terminal nobody reads.
+    process = lab.start_atoll(words, stdin=theirs, stdout=theirs, stderr=theirs)
+    os.close(theirs)
+    os.write(ours, b"y\n")
+    said = b""
+    with suppress(OSError):  # that is how a terminal ends
+        while True:
+            said += os.read(ours, 1 << 16)
+    process.wait()
     os.close(ours)
     text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", said.decode())
     print(text[-3000:])
@@ -94,6 +96,7 @@ def answering_yes(lab: Machines, words: str) -> str:
 
 @pytest.mark.scenario
 @pytest.mark.extended
+@pytest.mark.xdist_group("twin")  # beside the twin, which has priority, this test runs out of time
 def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab: Machines) -> None:
     for name in "abc":
         lab.rent(name)

@@ -177,6 +177,7 @@ def test_scenario(scenario: Scenario, tmp_path: Path) -> None:
 @pytest.mark.scenario
 @pytest.mark.timeout(900)
 @pytest.mark.extended
+@pytest.mark.xdist_group("twin")
 def test_site_on_a_thin_link_gets_its_share_of_a_large_model(tmp_path: Path) -> None:
     """A cell of the twin, which judges the export by itself. Real training can't be scaled so.
 
