@@ -142,8 +142,9 @@ test-simulated: $(STAMP)
 # $(call recorded,FILTER): a prefix that writes tests/passed.toml, unless only some tests are run.
 recorded = $(if $(strip $(1)),,$(BIN)/python scripts/suites.py $@)
 
+# These keep two cores busy. With five workers, the longest test doesn't finish in its time.
 test-extended: $(EXTRAS_STAMP)
-	$(call recorded,$(PYTEST_FLAGS)) $(PARALLEL) -m 'extended and not heavy' $(PYTEST_FLAGS)
+	$(call recorded,$(PYTEST_FLAGS)) $(PARALLEL) -n 3 -m 'extended and not heavy' $(PYTEST_FLAGS)
 
 test-power: $(EXTRAS_STAMP)
 	@$(call recorded,$(BUGS)) $(BIN)/python -u scripts/plant_bugs.py $(BUGS)
