@@ -96,7 +96,7 @@ def answering_yes(lab: Machines, words: str) -> str:
 
 @pytest.mark.scenario
 @pytest.mark.extended
-@pytest.mark.xdist_group("twin")  # beside the twin, which has priority, this test runs out of time
+@pytest.mark.xdist_group("twin")  # never beside the twin, which takes the cores for minutes
 def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab: Machines) -> None:
     for name in "abc":
         lab.rent(name)
