@@ -367,7 +367,7 @@ def test_a_step_in_a_cuda_graph_is_refused(
     for question in ("is_initialized", "is_current_stream_capturing"):
         monkeypatch.setattr(torch.cuda, question, lambda: True)
     with (
-        pytest.raises(LearnerOverError, match=r"call learner\.step\(\) after each replay"),
+        pytest.raises(LearnerOverError, match="CUDA graph"),
         learner,
     ):
         loop(model, optimizer, 1)

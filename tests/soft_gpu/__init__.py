@@ -7,8 +7,9 @@ does the arithmetic, but the GPU is as strict as a real one:
 * Copies and the optimizer's step run as late as their stream allows (`streams.h`).
 * `watch_waits` reports every time that the host waits for the GPU.
 
-It says nothing about real kernels, CUDA graphs or speed, and its NCCL is gloo under another name.
-It uses torch's private names, so it only fits the version in constraints.txt.
+It says nothing about real kernels or speed. Its NCCL is gloo under another name, and its CUDA
+graphs can't be made by `torch.compile`. It uses torch's private names, so it only fits the version
+in constraints.txt.
 
 Give a process the variables of `environment()`. There, `install()` has to come before torch is
 imported, as in `python -m soft_gpu -m pytest` or `python -m soft_gpu train.py`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -13,6 +14,10 @@ from typing import Any, Self
 import torch
 import torch.distributed as dist
 from torch import Tensor, accelerator
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+import soft_gpu
 
 GPU = SimpleNamespace(
     name="software GPU", major=8, minor=6, total_memory=24 << 30, multi_processor_count=80
@@ -25,6 +30,8 @@ def plug_in(library: ctypes.CDLL, num_gpus: int) -> None:
         library.plug_in(num_gpus)
     _add_devices(num_gpus)
     _add_streams()
+    _add_graphs()
+    _add_sync_warnings()
     _add_memory(library)
     _add_half_softmax()
     _add_data_parallel()
@@ -66,11 +73,11 @@ def _add_devices(num_gpus: int) -> None:
     torch._C._cuda_setDevice = torch._C._accelerator_setDeviceIndex
     torch._C._cuda_synchronize = accelerator.synchronize
     torch.cuda._queued_calls.clear()  # they check the driver
-    torch.cuda._exchange_device = torch.cuda._maybe_exchange_device = exchange_device
+    torch.cuda._exchange_device = exchange_device
+    torch.cuda._maybe_exchange_device = partial(exchange_device)  # Dynamo needs two objects
     torch.cuda._device_count_nvml = lambda: -1
     torch.cuda._get_device_properties = lambda _: GPU
     torch.cuda.default_generators = (torch.Generator(),) * num_gpus
-    torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = _do_nothing
 
 
@@ -96,6 +103,51 @@ def _add_streams() -> None:
     torch._C._cuda_getDefaultStream = lambda gpu: (0, *ids_of_current_stream(gpu)[1:])
     torch._C._cuda_setStream = lambda **ids: accelerator.set_stream(torch.Stream(**ids))
     torch._C._cuda_getCurrentRawStream = _do_nothing
+
+
+class Graph(TorchDispatchMode):
+    """A CUDA graph. A replay repeats the captured operations on the same memory, and calls none of
+    the Python code around them. Nothing is written in place during the capture.
+    """
+
+    is_capturing = False
+
+    def capture_begin(self, *_: object, **__: object) -> None:
+        self._operations, Graph.is_capturing = [], True
+        self.__enter__()
+
+    def capture_end(self) -> None:
+        self.__exit__(None, None, None)
+        Graph.is_capturing = False
+
+    def __torch_dispatch__(self, operation, _, args=(), options=None):
+        run = partial(operation, *args, **options or {})
+        if operation._schema.is_mutable:
+            self._operations.append((run, []))
+            return args[0] if operation._schema.returns else None
+        result = run()
+        if operation.namespace == "aten" and not operation.is_view:
+            self._operations.append((run, tree_leaves(result)))
+        return result
+
+    @torch.no_grad()
+    def replay(self) -> None:
+        for run, outputs in self._operations:
+            for output, values in zip(outputs, tree_leaves(run()), strict=False):
+                output.copy_(values)
+
+
+def _add_graphs() -> None:
+    torch.cuda.CUDAGraph = Graph
+    torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: Graph.is_capturing
+    torch._C._host_emptyCache = _do_nothing
+
+
+def _add_sync_warnings() -> None:
+    def warn(_: str) -> None:
+        warnings.warn("called a synchronizing CUDA operation", stacklevel=2)
+
+    torch._C._cuda_set_sync_debug_mode = lambda _: soft_gpu.watch_waits(warn)
 
 
 def _add_memory(library: ctypes.CDLL) -> None:

@@ -38,6 +38,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch.utils.data import DataLoader
 
 import atoll
@@ -139,6 +140,7 @@ class AtollCallback(Callback):
         self._show_run_step(trainer)
         _raise_limits(trainer, self._resumed_epoch, self._resumed_step)
 
+        @torch.compiler.disable  # type: ignore[untyped-decorator]
         def stepped(*_: object) -> None:
             self._has_stepped = True
 

@@ -48,6 +48,7 @@ from atoll.learner.distributed.setup import operations_for, saved_versions
 from atoll.learner.distributed.storage import Storage
 from atoll.learner.distributed.together import Together
 from atoll.learner.driver import LearnerDriver
+from atoll.learner.errors import LearnerOverError
 from atoll.learner.local_model import LocalModel
 from atoll.learner.membership import Membership
 from atoll.learner.scaled_steps import ScaledSteps
@@ -57,6 +58,11 @@ from atoll.learner.spot_checks import SpotChecks
 
 MAX_PROCESS_NAME_LENGTH = 200
 """The protocol's limit on the length of a process name, in characters."""
+IN_A_GRAPH = (
+    "optimizer.step() is being captured in a CUDA graph, whose replays Atoll can't see. Only "
+    "capture the forward and backward passes. In your own loop, you can instead call "
+    "atoll.join(model) without the optimizer, and learner.step() after each replay"
+)
 
 
 def make_model_access(
@@ -179,6 +185,15 @@ def hook_optimizers(
 ) -> list[RemovableHandle]:
     """Register all hooks that a learner needs. It removes them when it closes."""
     access = processes.operations.model
+
+    def before_step(*_: object) -> None:
+        uses_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+        if uses_cuda and torch.cuda.is_current_stream_capturing():
+            raise LearnerOverError(IN_A_GRAPH)
+        access.before_writing()
+
+    # Otherwise a compiled `optimizer.step` would compile Atoll too.
+    before, after = map(torch.compiler.disable, (before_step, spot_checks.optimizer_stepped))
     hooks = []
     have_all_optimizers = all(processes.ranks.exchange(bool(optimizers)))  # a stage may be frozen
     with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
@@ -186,8 +201,8 @@ def hook_optimizers(
             # Counting steps shows whether the processes are out of step with each other.
             hooks.append(processes.count_steps_of(optimizers[-1]))
         for optimizer in optimizers:
-            hooks.append(optimizer.register_step_pre_hook(access.before_writing))
-            hooks.append(optimizer.register_step_post_hook(spot_checks.optimizer_stepped))
+            hooks.append(optimizer.register_step_pre_hook(before))
+            hooks.append(optimizer.register_step_post_hook(after))
         for steps in scaled:
             hooks += steps.hook()
         # `before_writing` makes each step wait until fragments are copied out of the parameters.

@@ -12,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import atoll
 import warm
 from atoll.launcher.config.ports import free_port
 from atoll.learner.unedited import boot
@@ -95,6 +96,16 @@ def test_site_joins_through_the_proxy_in_its_environment(run: Run) -> None:
     with http_proxy() as proxy:
         run.site("ann", *script, https_proxy=proxy.url).exits_with(0)
     assert len(load_file(run.export() / "model.safetensors")) == 4
+
+
+def test_compiled_optimizer_step_compiles_nothing_of_atoll(run: Run) -> None:
+    compiled = 'optimizer.step = torch.compile(optimizer.step, backend="eager")'
+    logged = "import logging; torch._logging.set_logs(dynamo=logging.INFO)"
+    script = LOOP.replace("# before", f"{compiled}\n{logged}")
+    said = run.begin("--steps", 30, "--learners", 1).site("ann", *run.script(script)).exits_with(0)
+    traced = re.findall(r"start tracing \S+ (\S+)", said)
+    assert any("torch/optim/" in path for path in traced)
+    assert [path for path in traced if path.startswith(str(Path(atoll.__file__).parent))] == []
 
 
 def test_both_networks_of_a_gan_are_found_whichever_steps_first(run: Run) -> None:

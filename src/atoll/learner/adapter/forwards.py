@@ -14,15 +14,9 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from atoll.learner.adapter.inputs import Inputs, data_in, tensors_in
-from atoll.learner.errors import LearnerOverError
 from atoll.learner.observing import Observing, module_hook
 from atoll.learner.patching import not_copied
 from atoll.learner.runtime import LearnerRuntime
-
-IN_A_GRAPH = (
-    "optimizer.step() is being captured in a CUDA graph, whose replays Atoll can't see: use "
-    "atoll.join, and call learner.step() after each replay"
-)
 
 
 def after_each_step(learner: LearnerRuntime, report_step: Callable[[], None]) -> None:
@@ -31,12 +25,8 @@ def after_each_step(learner: LearnerRuntime, report_step: Callable[[], None]) ->
     # Otherwise a compiled `optimizer.step` would compile Atoll too.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def stepped(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if getattr(optimizer, "step_was_skipped", False):
-            return
-        uses_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-        if uses_cuda and torch.cuda.is_current_stream_capturing():
-            raise LearnerOverError(IN_A_GRAPH)
-        report_step()
+        if not getattr(optimizer, "step_was_skipped", False):
+            report_step()
 
     learner.hooks.append(learner.optimizers[-1].register_step_post_hook(stepped))
 

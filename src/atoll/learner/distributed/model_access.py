@@ -88,7 +88,7 @@ class ModelAccess:
         self.installing: Callable[[int], AbstractContextManager[None]] = lambda _: nullcontext()
         """Returns the context manager that wraps a fragment's install, for `SpotChecks`."""
 
-    def before_writing(self, *_: object) -> None:
+    def before_writing(self) -> None:
         """Make the training stream wait for the cuts that may still be reading the parameters."""
         while self._pending_copies:
             device, event = self._pending_copies.pop()

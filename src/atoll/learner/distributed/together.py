@@ -31,6 +31,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 import msgspec
+import torch
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -106,6 +107,7 @@ class Together:
     def count_steps_of(self, optimizer: Optimizer) -> RemovableHandle:
         """Count the optimizer's steps, to notice when processes are out of step."""
 
+        @torch.compiler.disable  # type: ignore[untyped-decorator]
         def stepped(*_: object) -> None:
             self._num_steps += 1
 

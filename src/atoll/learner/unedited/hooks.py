@@ -45,6 +45,8 @@ def watch_optimizers(torch: ModuleType) -> None:
 
     from atoll.learner.dataloader import sampler_hook
 
+    # Unlike `torch.compiler.disable`, this doesn't import the compiler, which takes seconds.
+    @torch._disable_dynamo  # type: ignore[untyped-decorator]  # noqa: SLF001
     def before_step(optimizer: Any, *_: object) -> None:
         if not _has_trainer:
             _get_any_loop().before_step(optimizer)
