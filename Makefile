@@ -6,6 +6,7 @@
 #   PYTEST_FLAGS="-k quorum -x"           passed to pytest
 #   ROWS="trl timm --newest"              passed to the suite of `make test-trainers`
 #   SCRIPTS=~/clones                      where that suite finds the scripts that have no package
+#   PARTS="works cost" FLAGS=--help       passed to the benchmark of `make bench-gpu`
 #   UNTESTED=yes                          `make release` goes on although a suite hasn't passed
 
 PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
@@ -35,7 +36,7 @@ COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesi
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-integrations test-extended test-simulated test-power test-all test-engines test-gpu test-trainers test-split check audit upgrade format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-integrations test-extended test-simulated test-power test-all test-engines test-gpu test-trainers test-split check audit upgrade format bench bench-gpu fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -57,6 +58,7 @@ help:
 	@echo 'make format    fix format and lint'
 	@echo 'make docs      build the site into build/site'
 	@echo 'make bench     run the benchmarks, except those that take hours'
+	@echo 'make bench-gpu measure Atoll on one GPU, in the active environment; downloads nothing'
 	@echo 'make fuzz      simulate SEEDS=$(SEEDS) random fault schedules, and as many random jobs'
 	@echo 'make release   build the packages for PyPI, and try them with every Python here'
 	@echo 'make setup     only set up .venv'
@@ -201,6 +203,10 @@ format: $(STAMP)
 
 bench: $(STAMP)
 	@$(BIN)/python scripts/run_benchmarks.py
+
+# Not in .venv: a machine with a GPU has its own build of torch, and may have no internet.
+bench-gpu:
+	@PYTHONPATH="$(CURDIR)/src:$(CURDIR)/benchmarks:$$PYTHONPATH" python3 -m gpu $(PARTS) $(FLAGS)
 
 release: $(STAMP)
 	@$(BIN)/python scripts/release.py $(if $(UNTESTED),--untested)
