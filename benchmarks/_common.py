@@ -6,8 +6,7 @@ import json
 import os
 import platform
 import re
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -27,21 +26,6 @@ class Spread:
 
 def spread(times: Sequence[float]) -> Spread:
     return Spread(min(times), median(times), max(times))
-
-
-def seconds(work: Callable[[], object]) -> float:
-    start = time.perf_counter()
-    work()
-    return time.perf_counter() - start
-
-
-def in_turn(work: Sequence[Callable[[], object]], repeats: int) -> list[list[float]]:
-    """Time several functions in turn (A B A B), because the speed of a shared machine drifts."""
-    times: list[list[float]] = [[] for _ in work]
-    for _ in range(repeats):
-        for kept, each in zip(times, work, strict=True):
-            kept.append(seconds(each))
-    return times
 
 
 def processor() -> str:

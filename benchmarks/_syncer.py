@@ -27,7 +27,6 @@ from atoll.common.protocol.passes import Role, new_secret
 from atoll.common.protocol.private import write_private
 from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.demo.chaos.network import Links
-from atoll.demo.chaos.proxy import Shape
 
 SERVE = Path(__file__).parents[1] / "tests" / "syncer" / "serve.py"
 RUN = "bench"
@@ -108,12 +107,6 @@ class ScriptedSyncer:
         self._syncer.send_signal(number)
         if number == signal.SIGKILL:
             self._syncer.wait(STOP_S)
-
-    def link(self, word: str) -> None:
-        """`cut` or `restore` the link."""
-        assert self._link is not None and self._mbit_s is not None
-        shape = Shape(mbit_s=self._mbit_s, cut=word == "cut")
-        self._link.shape([0], shape, shape)
 
     def invite_for(self, name: str, role: Role) -> Invite:
         return self.invite.with_pass(self._secret, name, role)

@@ -218,9 +218,9 @@ def _lifted(matrices: Tensor) -> Tensor:
     root, inverse = _roots(gram)
     num_rest = n - n // 4
     typical = _norm(rest) / math.sqrt(num_rest)
-    cubes = (root * gram).sum((1, 2), keepdim=True) + num_rest * typical**3
+    cubes: Tensor = (root * gram).sum((1, 2), keepdim=True) + num_rest * typical**3
     lifted: Tensor = basis @ (inverse @ leading) + rest / typical
-    return cubes / _norm(matrices).square() * lifted
+    return lifted * (cubes / _norm(matrices).square())
 
 
 def _isotropic(matrices: Tensor) -> Tensor:
@@ -325,7 +325,7 @@ def _batches(rows: Tensor, setup: Setup) -> Iterator[Tensor]:
     generator = torch.Generator().manual_seed(setup.seed)
     while True:
         order = torch.randperm(len(rows), generator=generator).to(rows.device)
-        yield from (rows[batch].long() for batch in order.split(setup.batch_size)[:-1])
+        yield from (rows[batch].long() for batch in torch.split(order, setup.batch_size)[:-1])
 
 
 def main(setup: Setup) -> None:
@@ -337,7 +337,7 @@ def main(setup: Setup) -> None:
         if step == 0:
             began_s = time.monotonic()
     sites.finish()
-    scored = held_out.long().split(setup.batch_size)[:-1][:MAX_SCORED_BATCHES]
+    scored = torch.split(held_out.long(), setup.batch_size)[:-1][:MAX_SCORED_BATCHES]
     # With gradients, because `no_grad` would compile the model again.
     losses = [sites.model.loss(sites.weights, batch).item() for batch in scored]
     result = {

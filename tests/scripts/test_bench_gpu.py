@@ -25,7 +25,11 @@ import warm
 
 ROOT = Path(__file__).resolve().parents[2]
 TINY = Setup(width=64, layers=2, vocabulary=128, steps=40, batch_size=6, length=8, M=3, H=8)
-IMPORTS = ("atoll", "transformers.trainer", "transformers.models.llama.modeling_llama")
+IMPORTS: tuple[str, ...] = (
+    "atoll",
+    "transformers.trainer",
+    "transformers.models.llama.modeling_llama",
+)
 DEVICES = [
     pytest.param("cpu", marks=pytest.mark.extended),
     pytest.param("software-gpu", marks=pytest.mark.heavy),
@@ -47,7 +51,9 @@ class OneSite(nn.Module):
         return self.model.loss(self.weights(), batch)
 
     def weights(self) -> dict[str, Tensor]:
-        return {name: torch.stack([*stack])[None] for name, stack in self.stacks.items()}
+        return {
+            name: torch.stack([*stack.parameters()])[None] for name, stack in self.stacks.items()
+        }
 
     def fragments(self) -> list[list[str]]:
         names = [name for name, _ in self.named_parameters()]
@@ -78,9 +84,11 @@ def test_batched_sites_train_the_same_model_as_the_example(
         shares = [(step + 1) / (setup.steps + 1) for step in range(setup.steps + 1)]
         factors = [min(share / 0.1, (1 - share) / 0.9) for share in shares]
         schedule = torch.optim.lr_scheduler.LambdaLR(adam, factors.__getitem__)
-        adam.register_step_pre_hook(
-            lambda *_: nn.utils.clip_grad_norm_(model.parameters(), 1) is None or None
-        )
+
+        def clip(*_: object) -> None:
+            nn.utils.clip_grad_norm_(model.parameters(), 1)
+
+        adam.register_step_pre_hook(clip)
         adam.register_step_post_hook(lambda *_: schedule.step())
         return adam
 

@@ -53,7 +53,7 @@ def captured(step: Callable[[], object]) -> torch.cuda.CUDAGraph:
     return graph
 
 
-def model_with_gradients() -> tuple[nn.Sequential, torch.optim.Optimizer]:
+def model_with_gradients() -> tuple[nn.Module, torch.optim.Optimizer]:
     model = nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 4)).cuda()
     model(torch.ones(6, device="cuda")).sum().backward()
     return model, torch.optim.SGD(model.parameters(), 0.1)
@@ -70,10 +70,11 @@ def test_captured_optimizer_step_is_refused_whoever_has_joined(syncer: ScriptedS
 def test_captured_step_works_if_join_gets_no_optimizer(syncer: ScriptedSyncer) -> None:
     """That is the refusal's advice. Nothing then relies on the optimizer's hooks."""
     model, optimizer = model_with_gradients()
+    *_, bias = model.parameters()
     with atoll.join(model, invite=syncer.invite, name="ann", options=SOON) as learner:
-        graph, before = captured(optimizer.step), model[1].bias.detach().clone()
+        graph, before = captured(optimizer.step), bias.detach().clone()
         for _ in range(3):
             graph.replay()
             assert learner.step(tokens=1)
         assert not learner._runtime._processes.operations.model.overlaps
-        torch.testing.assert_close(model[1].bias, before - 0.3)
+        torch.testing.assert_close(bias, before - 0.3)
