@@ -27,6 +27,7 @@ from atoll.common.protocol.passes import Role, new_secret
 from atoll.common.protocol.private import write_private
 from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.demo.chaos.network import Links
+from atoll.demo.chaos.proxy import Shape
 
 SERVE = Path(__file__).parents[1] / "tests" / "syncer" / "serve.py"
 RUN = "bench"
@@ -63,7 +64,8 @@ class ScriptedSyncer:
         if self._mbit_s is not None:
             self._link = Links(self._port, 1)
             self._link.open()
-            self.link("mend")
+            shape = Shape(mbit_s=self._mbit_s)
+            self._link.shape([0], shape, shape)
             port = self._link.ports[0]
         self.invite = invite_to(RUN, (Address("127.0.0.1", port),), self._ca_pem, self._secret)
         """The invite, which leads over the link if there is one."""
