@@ -59,7 +59,7 @@ help:
 	@echo 'make docs      build the site into build/site'
 	@echo 'make bench     run the benchmarks, except those that take hours'
 	@echo 'make bench-gpu measure Atoll on one GPU, in the active environment; downloads nothing'
-	@echo 'make fuzz      simulate SEEDS=$(SEEDS) random fault schedules, and as many random jobs'
+	@echo 'make fuzz      play SEEDS=$(SEEDS) random fault schedules, and as many jobs and lying machines'
 	@echo 'make release   build the packages for PyPI, and try them with every Python here'
 	@echo 'make setup     only set up .venv'
 	@echo 'make clean     remove caches and builds; make distclean: .venv too'
@@ -215,6 +215,7 @@ fuzz: $(STAMP)
 	$(BIN)/python tests/swarm.py --seeds $(SEEDS)
 	PYTHONPATH=tests $(BIN)/python -m contract --seeds $(SEEDS) --first $(FIRST)
 	$(BIN)/python tests/fuzz_live.py
+	PYTHONPATH=tests $(BIN)/python -m hostile --cases $(SEEDS) --seed $(FIRST)
 
 clean:
 	rm -rf build dist src/*.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis

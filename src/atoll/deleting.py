@@ -86,7 +86,6 @@ TIED_TO_RUN_ID = (
     # tapes/NAME/00000001.tape: a recording of a process's decisions
     r"tapes/[^/]+/[0-9]{8}\.tape",
     r"learners/[^/]+/run\.invite",
-    "up/" + _with_drafts("has-run|was-fetched"),
     # The run's store, unless that is in a bucket or a shared folder.
     *_below("state/[^/]+", IN_STORE),
 )
@@ -98,11 +97,8 @@ IN_RUN_FOLDER = (
     *TIED_TO_RUN_ID,
     _with_drafts(r"page\.html|published\.jsonl"),
     # up/: the records of `atoll up`, and in up/here/ the parts that run on this machine
-    "up/" + _with_drafts(r"places\.json|left-off\.json|experiment\.json|relay\.json|relay\.lock"),
-    "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json"),
-    "up/" + _with_drafts(r"ssh-options\.json|unconfirmed\.json|revision|earlier-proofs"),
+    "up/" + _with_drafts(r"launch\.json|relay\.lock"),
     r"up/claims/[0-9a-f]{64}(\.wrote)?",
-    r"up/folders/[^/]+/[^/]+\.folder",
     *_below("up/here/[^/]+", IN_PART),
     *_IN_LEARNER_FOLDERS,
 )

@@ -12,6 +12,7 @@ from atoll.common.observe.status import save_status
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_folder import RunFolder
 from cli.served import command
+from common.observe.dashboard.made_up import completed
 
 
 @pytest.fixture(autouse=True)
@@ -29,8 +30,9 @@ def test_runs_are_listed_even_beside_a_damaged_one(capsys: pytest.CaptureFixture
     assert listed(capsys, 0) == {}
     for name in ("new", "over", "damaged"):
         assert command("init", name, "--address", f"127.0.0.1:{free_port()}") == 0
-    status: Any = {"phase": "ended", "cost": 12.5, "health": {"state": "finished", "progress": 1.0}}
-    save_status(RunFolder(Path("over")).blobs(), status)
+    status = {"phase": "ended", "cost": 12.5, "health": {"state": "finished", "progress": 1.0}}
+    counters = {"tally": {"merges": 1}, "counts": {"bytes_in": 1, "bytes_out": 1}}
+    save_status(RunFolder(Path("over")).blobs(), completed(status | counters))
     Path("damaged/run.invite").write_text("{")
     runs = listed(capsys, 1)
     assert {name: run["state"] for name, run in runs.items()} == {

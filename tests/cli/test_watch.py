@@ -24,6 +24,8 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text
 from atoll.launcher.overview import monitoring
 from cli.served import command, served
+from common.observe.dashboard.made_up import completed
+from launcher.records import record_up
 
 WAITING = "1 of 2 required sites are live"
 STATUS: Any = {
@@ -238,7 +240,7 @@ def test_ended_run_in_a_store_is_shown_from_its_invite(tmp_path):
     folder = RunFolder(tmp_path / "reef")
     assert command("init", folder.root, "--at", tmp_path / "shared") == 0
     health = {**STATUS["health"], "state": "finished"}
-    save_status(folder.blobs(), STATUS | {"phase": "ended", "health": health, "times": {}})
+    save_status(folder.blobs(), completed(STATUS | {"phase": "ended", "health": health}))
     assert watch(folder.invite, "--once") == 0
 
 
@@ -248,8 +250,7 @@ def test_machine_that_is_being_set_up_is_not_taken_for_gone(
     monkeypatch.chdir(tmp_path)
     assert command("init", "reef") == 0
     folder = RunFolder(tmp_path / "reef")
-    folder.places_file.parent.mkdir()
-    folder.places_file.write_text('[["syncer", "here"]]')  # `atoll up` writes this before the setup
+    record_up(folder, {"syncer": "here"})  # `atoll up` writes this before the setup
     with monitoring(folder) as monitor:
         why = monitor.poll().status["health"]["why"]
     assert "still setting up" in why and "gone for good" not in why

@@ -20,6 +20,7 @@ from atoll.common.observe.status import Status
 from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import read_invite
 from atoll.common.syncer_client import fetch_status
+from atoll.launcher.config.run_folder import RunFolder
 from lab import ACTIVATE, Lab, Machine, wait_until
 
 TRAIN = """
@@ -110,7 +111,7 @@ class User:
         """Do something, and wait until the work of new processes of these sites is merged.
         Without names, wait until a new syncer merges.
         """
-        has_run = self.laptop.path("/home/u/reef/.atoll/runs/reef/up/has-run").exists()
+        has_run = RunFolder(self.laptop.path("/home/u/reef/.atoll/runs/reef")).record.has_run
         before = wait_until(self.status, "the syncer") if has_run else {}
         known = {each["process"] for each in before.get("learners", {}).values()}
         began_s = time.monotonic()

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from atoll.launcher.config.launch_record import Experiment
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
-from atoll.launcher.experiment import Experiment, experiment_of
+from atoll.launcher.experiment import experiment_of
 
 COMMAND = "python train.py --config ../shared/sft.yaml"
 COUNTS = ["train.py", "conf/lr.yaml", "../shared/sft.yaml", "net/model.py", "net/deep/block.py"]

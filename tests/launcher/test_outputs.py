@@ -14,13 +14,13 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.launcher import outputs
-from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines import Engine, engine_at
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import COPY_NOTES, Part
 from atoll.launcher.outputs import OutputFolder, nodes_of, remove_part
 from atoll.launcher.working_folder import pack_working_folder
+from launcher.records import typed
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
 LARGE = "x" * 1000
@@ -35,7 +35,7 @@ def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Engine:
     monkeypatch.setenv("HOME", str(tmp_path / "box"))
     monkeypatch.setattr(outputs, "LARGE_BYTES", len(LARGE))
     Path("train.py").write_text("train()")
-    return engine_at("slurm:///gpu", "reef", RunFolder(Path("unused")))
+    return engine_at("slurm:///gpu", "reef", typed("unused", "slurm:///gpu"))
 
 
 def prepare(engine: Engine, name: str, setup: str = SETUP, folder: str = "") -> None:

@@ -30,6 +30,7 @@ from atoll.learner.distributed.saved_shard import MIN_SAVE_INTERVAL_S
 from cli.served import command
 from common.links.http_proxy import http_proxy
 from engines.user import TRAIN
+from launcher.records import typed
 from launcher.strangers import STRANGERS, plant_strangers
 from leftovers import processes_of
 from scenarios.ssh_boxes import is_open, ssh_boxes
@@ -140,7 +141,7 @@ def test_tunnel_knows_a_host_key_that_is_not_in_etc_ssh(boxes: Path, known_hosts
     shutil.copy(boxes / "b/etc/ssh_host_ed25519_key.pub", boxes / "a/etc/ssh_host_rsa_key.pub")
     config = boxes / "config"
     config.write_text(config.read_text().replace(f"{boxes}/hosts", str(boxes / known_hosts)))
-    a, b = (engine_at(f"ssh://{name}", "reef", RunFolder(Path("unused"))) for name in "ab")
+    a, b = (engine_at(on, "reef", typed("unused", on)) for on in ("ssh://a", "ssh://b"))
     with socket.create_server(("127.0.0.1", 0)) as syncer:
         ports = (free_port(), syncer.getsockname()[1])
         route = a.route_to_syncer(ports[1], b)

@@ -1,4 +1,4 @@
-"""The rules for pasted `ssh` commands, events, standbys and copies of the run's folder."""
+"""The rules for pasted `ssh` commands, events, standbys and the run's lock."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ import pytest
 
 from atoll.common import machine
 from atoll.common.observe.status import Status
-from atoll.common.protocol.addresses import Address
-from atoll.common.protocol.model_files import ModelFiles
+from atoll.common.protocol.passes import new_secret, public_key
 from atoll.common.store.log.entries import LaidOut
 from atoll.common.store.log.reader import blobs_of
 from atoll.common.store.log.writer import begin_run
@@ -26,16 +25,12 @@ from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
 from atoll.launcher import model_search
 from atoll.launcher.actions import Fail, Show
-from atoll.launcher.catch_up import catch_up
-from atoll.launcher.config.run_copy import RUN_COPY, RunCopy, next_copy
+from atoll.launcher.config.run_copy import RUN_COPY, RunCopy
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
-from atoll.launcher.config.ssh_command import read_place, ssh_options_in
-from atoll.launcher.earlier_model import NOTE_FILE, EarlierRun
-from atoll.launcher.engines import engine_at
+from atoll.launcher.config.ssh_command import read_place
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.slurm import Slurm
-from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.health import with_restarts_noted
 from atoll.launcher.log_search import LogResult
@@ -46,10 +41,11 @@ from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.run_events import EventFinder, IdleMachine, RunEvent
 from atoll.launcher.node.state import NodeState, StateFile
 from atoll.tensors import Layout, TensorSpec
+from launcher.records import typed
 from launcher.test_core import FAILED, Up, status
 from syncer.client import until
 
-A, B = "ssh://a", "ssh://b"
+A = "ssh://a"
 FILE = sites_in({"launch": {"command": "train"}, "site": [{"name": "a", "on": A}]}, "reef")
 
 
@@ -66,15 +62,20 @@ FILE = sites_in({"launch": {"command": "train"}, "site": [{"name": "a", "on": A}
 def test_pasted_ssh_command_is_read(text: str, place: str, options: Any, args: str) -> None:
     found = read_place(text)
     assert read_place(found.without_args) == (place, options, "")
-    folder = RunFolder(Path("nowhere"), ssh_options_in([found]))
+    folder = typed("nowhere", text)
     assert shlex.split(folder.clearing_command("reef", place))[4] == found.without_args
     assert found == (place, options, args)
 
 
-@pytest.mark.parametrize("text", ["ssh -oProxyCommand=x box", "ssh box -i", "ssh -p 22"])
-def test_other_ssh_commands_are_refused(text: str) -> None:
+BAD_JUMPS = ["-oProxyCommand=x", "gate,-F.", "'$(touch x)'", "'a b'", "me@`x`", "''"]
+
+
+@pytest.mark.parametrize(
+    "words", ["-oProxyCommand=x box", "box -i", "-p 22", *(f"-J {jump} box" for jump in BAD_JUMPS)]
+)
+def test_other_ssh_commands_are_refused(words: str) -> None:
     with pytest.raises(SettingsError):
-        read_place(text)
+        read_place(f"ssh {words}")
 
 
 def test_rescue_takes_the_newest_of_several_copies(tmp_path: Path) -> None:
@@ -115,7 +116,7 @@ def test_machine_only_stands_by_if_it_has_room_for_a_syncer(
     monkeypatch.setattr(machine, "free_memory_bytes", lambda: free_bytes)
     layout = Layout.from_specs([TensorSpec("weight", (10**5, 10**4), "matrix")], 1)
     begin_run(blobs_of(tmp_path, "reef"), "reef", {}).append([LaidOut(layout.to_dict())])
-    copy = RunCopy(("0" * 16,), 1, A, (), is_standby=True)
+    copy = RunCopy((), public_key(secret := new_secret()), 1, A, is_standby=True).signed(secret)
     (tmp_path / RUN_COPY).write_bytes(msgspec.json.encode(copy))
     invite, file = cast(Any, SimpleNamespace(store=f"{tmp_path}/reef")), StateFile()
     with closing(standby.Standby(Part("reef", FILE.sites[0]), tmp_path, invite, file, print)):
@@ -209,97 +210,7 @@ def test_event_is_never_code_and_a_bad_command_is_tried_three_times(
     assert time.monotonic() - began_s < 200 and caplog.text.count("hasn't ended") == 3
 
 
-# ---------------------------------------------------------------- a second laptop
-
-
-class Laptops:
-    """The first laptop has started a run at A and B. `copies` is what the machines have."""
-
-    def __init__(self, root: Path) -> None:
-        self.first, self.second = RunFolder(root / "first"), RunFolder(root / "second")
-        self.copies: dict[str, dict[str, RunCopy]] = {}
-        self.asked: set[str] = set()
-        self.said: list[str] = []
-        self.start(syncer_place=A)
-
-    def start(self, syncer_place: str) -> None:
-        self.first.create_keys("reef", [Address("127.0.0.1", 1)], has_tls=False)
-        self.first.save_settings(FILE.syncer_settings())
-        self.first.places_file.parent.mkdir(exist_ok=True)
-        self.first.places_file.write_text(json.dumps([["syncer", syncer_place], ["b", B]]))
-        copy = next_copy(self.first, syncer_place)
-        self.copies[B] = {"b": msgspec.structs.replace(copy, files={})}
-        self.copies.setdefault(syncer_place, {})["syncer"] = copy
-
-    def catch_up(self, *places: str) -> None:
-        catch_up("reef", self.second, places, "", self.said.append)
-
-
-@pytest.fixture
-def laptops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Laptops:
-    made = Laptops(tmp_path)
-    monkeypatch.chdir(tmp_path)
-
-    def read(engine: Ssh) -> dict[str, RunCopy]:
-        made.asked.add(engine.on)
-        return made.copies.get(engine.on, {})
-
-    monkeypatch.setattr(Ssh, "read_run_copies", read)
-    return made
-
-
-def test_second_laptop_only_contacts_the_places_that_the_user_names(laptops: Laptops) -> None:
-    laptops.catch_up(A)
-    laptops.catch_up()
-    assert laptops.second.run_id == laptops.first.run_id and laptops.asked == {A}
-    with pytest.raises(EngineError, match="--site ssh://b"):
-        engine_at(B, "reef", laptops.second).states()
-    laptops.catch_up(B)
-    assert not laptops.second.unconfirmed_places
-
-
-@pytest.mark.parametrize("places", [(A, "ssh://c"), ("ssh://c", A)])
-def test_newer_generation_wins_although_the_old_one_has_more_revisions(
-    laptops: Laptops, places: tuple[str, ...]
-) -> None:
-    laptops.copies[A]["syncer"] = msgspec.structs.replace(laptops.copies[A]["syncer"], revision=99)
-    laptops.first.reset_for_new_id()
-    laptops.start(syncer_place="ssh://c")
-    with pytest.raises(SettingsError, match="--site ssh://c"):
-        laptops.catch_up(A, B)
-    laptops.catch_up(*places)
-    assert laptops.second.run_ids == laptops.first.run_ids
-    assert any(line.startswith(A) for line in laptops.said)
-
-
-def test_copy_cannot_write_other_files_or_bring_ssh_options(laptops: Laptops) -> None:
-    files = laptops.copies[A]["syncer"].files
-    evil = ["../evil", "up/ssh-options.json", "reef.toml", "learners/../revoked", "/tmp/evil"]
-    files.update(dict.fromkeys(evil, "{}"))
-    laptops.catch_up(A)
-    assert laptops.second.run_id and not any((laptops.second.root / name).exists() for name in evil)
-
-
-def test_site_cannot_pose_as_a_newer_generation(laptops: Laptops) -> None:
-    laptops.catch_up(A, B)
-    run_id = laptops.second.run_id
-    laptops.first.reset_for_new_id()
-    laptops.start(syncer_place=B)
-    real = laptops.copies[B]["syncer"]
-    laptops.copies[B] = {"syncer": msgspec.structs.replace(real, earlier_proofs=("guess",))}
-    laptops.catch_up()
-    assert laptops.second.run_id == run_id
-    laptops.copies[B] = {"syncer": real}
-    laptops.catch_up()
-    assert laptops.second.run_id == laptops.first.run_id != run_id
-
-
-def test_machine_that_is_left_over_does_not_bring_back_a_run_that_is_down(laptops: Laptops) -> None:
-    Path("reef-model").mkdir()
-    note = EarlierRun("reef", 0.0, 1.0, False, {}, ModelFiles(), tuple(laptops.first.run_ids))
-    Path("reef-model", NOTE_FILE).write_bytes(msgspec.json.encode(note))
-    laptops.catch_up(A)
-    assert not laptops.second.run_id
+# ---------------------------------------------------------------- two commands at once
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")

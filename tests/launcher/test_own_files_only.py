@@ -27,6 +27,7 @@ from atoll.launcher.node.part import Part, syncers_store
 from atoll.launcher.outputs import remove_part
 from atoll.launcher.syncer_place import has_lost_log
 from cli.served import command
+from launcher.records import record_up, typed
 from launcher.strangers import files_in, plant_strangers
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
@@ -57,14 +58,14 @@ def write(path: Path, text: str = "") -> Path:
 def new_run(path: str = ".atoll/runs/reef", store: str = "", **places: str) -> RunFolder:
     folder = RunFolder(Path(path))
     folder.create_keys("reef", [] if store else [Address("127.0.0.1", 1)], False, store)
-    write(folder.places_file, json.dumps([*places.items()]))
+    record_up(folder, places, store)
     return folder
 
 
 def prepared(name: str, on: str, run: RunFolder, **table: Any) -> Engine:
     files = {"run.invite": run.invite.read_text(), "keys/secret": run.secret.read_text()}
     site = SiteTable(name, on, **table)
-    engine = engine_at(on, "reef", run)
+    engine = engine_at(on, "reef", typed(run.root, on))
     engine.prepare(Part("reef", site, run_id=run.run_id, atoll=("true",), files=files), None)
     return engine
 
@@ -159,7 +160,7 @@ def test_log_on_a_volume_is_found_after_the_home_folder_is_lost(root: Path) -> N
     run = new_run(syncer="ssh://box")
     engine = prepared("syncer", "ssh://box", run, folder=str(root / "volume"))
     log = write(root / "box/.atoll/reef/syncer" / syncers_store("reef", run.run_id) / ENTRY)
-    run.syncer_ran_flag.touch()
+    run.update(has_run=True)
     shutil.rmtree(root / "box")
     assert "syncer" in engine.states() and not has_lost_log(engine, has_syncer_part=True)
     log.unlink()
@@ -195,12 +196,12 @@ def test_places_and_store_that_a_syncer_names_are_only_used_if_the_user_repeats_
     run = new_run(str(root / "first-laptop"), store=str(root / "shared/reef"))
     prepared("syncer", "ssh://box", run)
     edit_syncer(root / "box", places=["ssh://other"])
-    down = ("down", "reef", "--discard", "--site", "ssh://box")
+    down = ("down", "reef", "--site", "ssh://box")
     assert command(*down) == 2
     assert not (root / "other").exists() and (root / "shared/reef/run-id").exists()
     options = capsys.readouterr().err.rpartition(": ")[2].split()
     assert options == ["--site", "ssh://other", "--at", str(root / "shared")]
-    assert command(*down, *options) == 0
+    assert command(*down, *options, "--discard") == 0
     assert not (root / "shared/reef").exists() and not (root / "box/.atoll").exists()
 
 
@@ -214,7 +215,7 @@ def test_what_up_has_recorded_counts_whatever_the_machines_say(
         prepared(name, on, run)
     edit_syncer(root / "a", **fields)
     edit_syncer(root / "b", {"setup": f"touch {root}/has-run-here"})
-    assert command("down", "reef", "--discard") == ("table" in fields)
+    assert command("down", "reef", "--discard") == 0
     assert not (root / "other").exists() and not (root / "b/.atoll/reef/b").exists()
 
 

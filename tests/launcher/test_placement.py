@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -10,15 +9,16 @@ import pytest
 from atoll.common.protocol.addresses import Address
 from atoll.core.settings import SettingsError
 from atoll.launcher import syncer_place
-from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.launch_record import PartAt
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.node.part import PartState
-from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.places import Places
 from atoll.launcher.site_names import names_for
 from atoll.launcher.syncer_place import place_syncer
+from launcher.records import record_up, typed
 
 A, B, C = "ssh://gate:1", "ssh://gate:2", "ssh://gate:3"
 
@@ -27,11 +27,10 @@ class World:
     """A run with the syncer and `gate` at A, and `gate-2` at B. C is a new machine."""
 
     def __init__(self, root: Path) -> None:
-        self.folder = RunFolder(root)
+        self.folder = typed(root, C)
         self.folder.create_keys("reef", [Address("127.0.0.1", 1)], has_tls=False)
-        self.folder.places_file.parent.mkdir()
-        self.folder.places_file.write_text(json.dumps([["syncer", A], ["gate", A], ["gate-2", B]]))
-        self.folder.syncer_ran_flag.touch()
+        record_up(self.folder, {"syncer": A, "gate": A, "gate-2": B})
+        self.folder.update(has_run=True)
         running = PartState("running", f"{self.folder.run_id}-0")
         self.machines = {A: {"syncer": running, "gate": running}, B: {"gate-2": running}, C: {}}
 

@@ -51,6 +51,7 @@ HTTPServer(("", 8000), Chat).serve_forever()
 NOTIFY = "--notify 'curl -fsS --data-binary @- http://bucket:8000/secret-url'"
 PLACE_SYNCER = """
 import pathlib
+from atoll.launcher.config.allowlist import Allowlist
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.placement import PlaceSurvey
@@ -58,7 +59,7 @@ from atoll.launcher.places import Places
 from atoll.launcher.syncer_place import place_syncer
 sites = [{"name": name, "on": f"ssh://root@{name}"} for name in "abcdef"]
 file = sites_in({"launch": {"command": "true"}, "site": sites}, "reef")
-folder = RunFolder(pathlib.Path("run"))
+folder = RunFolder(pathlib.Path("run"), Allowlist.of_file(file))
 for _ in range(20):
     survey = PlaceSurvey(Places("reef", folder), folder)
     survey.poll_named_and_earlier(file)

@@ -35,6 +35,7 @@ from typer.core import TyperCommand
 
 from atoll import __version__
 from atoll.cli.output import print_json
+from atoll.core.wording import printable
 from atoll.errors import is_temporary
 
 GROUPS: Final[dict[str, dict[str, str]]] = {
@@ -118,7 +119,7 @@ def _print_error(arguments: list[str], error: Exception, message: str, fix: str)
     else:
         for line in getattr(error, "context", [])[-30:]:
             print(f"  | {line}", file=sys.stderr)
-        print("atoll:", *message.split(), file=sys.stderr)  # on one line
+        print("atoll:", *printable(message).split(), file=sys.stderr)  # on one line
         for row in getattr(error, "table", ()):
             print(f"  {row}", file=sys.stderr)
         if fix:

@@ -31,11 +31,12 @@ from atoll.cli.watch import status_line
 from atoll.common.observe.status import is_at_rest, outcome_in
 from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
-from atoll.launcher.catch_up import refuse_unconfirmed_places
+from atoll.core.wording import printable
 from atoll.launcher.config.lookup import watcher_at
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.down import Teardown
 from atoll.launcher.down_model import ExportOptions, check_model_folder
+from atoll.launcher.engines import engine_class
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.graceful_end import end_and_wait
 
@@ -79,7 +80,8 @@ def down(
         _stop_with_invite(Path(run), as_json)
         return
     with launched_run(run, sites, directory, at, accepts_host_keys, discard) as launched:
-        refuse_unconfirmed_places(launched.folder)
+        if not discard:
+            launched.refuse_untyped()
         if only_stop:
             _stop(launched, as_json)
         else:
@@ -138,7 +140,7 @@ def _rented_places(teardown: Teardown) -> list[str]:
     current_places = [place for place, parts in parts_by_place.items() if parts]
     former_places = teardown.dropped_places
     places = dict.fromkeys([*current_places, *former_places])
-    return [place for place in places if place != HERE and run.places[place].is_always_paid]
+    return [place for place in places if place != HERE and engine_class(place).is_always_paid]
 
 
 def _json_document(teardown: Teardown, rented: list[str]) -> dict[str, Any]:
@@ -183,7 +185,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     for name in teardown.unfinished_sites:
         print(f"  the command at {name} didn't finish, so its last files may be incomplete")
     for sentence in teardown.kept:
-        print(sentence)
+        print(printable(sentence))
     for problem in teardown.problems:
         warn(f"atoll: {problem}")
     if teardown.problems:

@@ -180,7 +180,7 @@ def _write(
 
 def _is_log_remote(folder: RunFolder) -> bool:
     """Whether this is a run of `atoll up` whose log can't be read from this machine."""
-    return folder.places_file.exists() and not has_begun(folder.blobs())
+    return folder.is_launched and not has_begun(folder.blobs())
 
 
 def _list_snapshots(run: Path, kept: dict[Kept, str], as_json: bool) -> None:

@@ -22,10 +22,9 @@ from atoll.cli.quantities import megabytes, short_count, short_duration
 from atoll.common.observe.account import Account, account_in
 from atoll.common.observe.status import Status, is_at_rest, outcome_in
 from atoll.common.store.places import address_of, is_bucket
-from atoll.core.wording import enumerated
+from atoll.core.wording import enumerated, printable
 from atoll.core.workload.tolerance import ENOUGH
 from atoll.launcher.config.run_folder import RUNS
-from atoll.launcher.engines.calls import printable
 
 HEALTH_COLOURS = {
     "healthy": "green",

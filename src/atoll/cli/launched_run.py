@@ -17,21 +17,19 @@ or from --site, and the folder is rebuilt from the run's machines (`launcher/cat
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from pathlib import Path
 
 from atoll.cli.host_keys import confirm_host_keys
 from atoll.cli.output import path_of_run, warn
 from atoll.common.store.log.entries import checked_name
-from atoll.common.store.places import checked_place
 from atoll.core.settings import SettingsError
 from atoll.launcher.catch_up import catch_up, why_deleted
+from atoll.launcher.config.allowlist import Allowlist, syncer_place_beside
 from atoll.launcher.config.lookup import file_of_run, folder_named, invite_at
 from atoll.launcher.config.resume import check_version
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import HERE, read_sites
-from atoll.launcher.config.ssh_command import read_place, ssh_options_in
-from atoll.launcher.engines import engine_at
+from atoll.launcher.config.sites import HERE, read_sites, store_of
+from atoll.launcher.config.ssh_command import read_place
 from atoll.launcher.found_run import FoundRun, found_run
 
 
@@ -48,13 +46,18 @@ def launched_run(
     `sites`, `directory` and `at` are the options --site, --dir and --at (the run's bucket or shared
     folder). `discards` is --discard, which also clears a run that a rescue has replaced.
     """
-    name, folder, places, at = _locate(run, sites, directory, at)
+    name, folder, places, store = _locate(run, sites, directory, at)
     confirm_host_keys(places, name, folder, accepts_host_keys)
     if folder.invite.exists() or not (directory or discards):
-        update_run_folder(name, folder, places, at)
+        try:
+            update_run_folder(name, folder, places)
+        except SettingsError as error:
+            if not discards:
+                raise
+            warn(f"ignoring the machines' records: {error}")  # no machine may prevent a cleanup
     if not discards and (why := why_deleted(name, folder)):
         warn(why)
-    return found_run(name, folder, _with_login_nodes(places, name, folder), _store_of(name, at))
+    return found_run(name, folder, _with_login_nodes(places), store, discards)
 
 
 def updated_run_path(run: Path, sites: list[str] | None, at: str, accepts_host_keys: bool) -> Path:
@@ -63,11 +66,11 @@ def updated_run_path(run: Path, sites: list[str] | None, at: str, accepts_host_k
     """
     if not sites:
         run = path_of_run(run)
-        if not RunFolder(run).places_file.exists():
+        if not RunFolder(run).is_launched:
             return run
-    name, folder, places, at = _locate(str(run), sites, None, at)
+    name, folder, places, _ = _locate(str(run), sites, None, at)
     confirm_host_keys(places, name, folder, accepts_host_keys)
-    update_run_folder(name, folder, places, at)
+    update_run_folder(name, folder, places)
     if why := why_deleted(name, folder):
         raise SettingsError(why)
     if not folder.invite.exists():
@@ -77,47 +80,35 @@ def updated_run_path(run: Path, sites: list[str] | None, at: str, accepts_host_k
     return folder.root
 
 
-def update_run_folder(name: str, folder: RunFolder, places: list[str], at: str) -> None:
+def update_run_folder(name: str, folder: RunFolder, places: list[str]) -> None:
     """Take over what other machines have changed in the run, or the whole run if it is new here."""
-    catch_up(name, folder, _with_login_nodes(places, name, folder), _store_of(name, at), warn)
+    catch_up(name, folder, _with_login_nodes(places), warn)
 
 
-def _with_login_nodes(places: list[str], name: str, folder: RunFolder) -> list[str]:
+def _with_login_nodes(places: list[str]) -> list[str]:
     """A cluster's syncer may be on its login node, which is a place of its own."""
-    syncer_places = [engine_at(place, name, folder).syncer_on for place in places]
-    return [*places, *(place for place in syncer_places if place != HERE)]
-
-
-def _store_of(name: str, at: str) -> str:
-    return f"{checked_place(at)}/{name}" if at else ""
+    return [*places, *(place for place in map(syncer_place_beside, places) if place != HERE)]
 
 
 def _locate(
     run: str, sites: list[str] | None, directory: Path | None, at: str
 ) -> tuple[str, RunFolder, list[str], str]:
     """The run's name, its folder, and the places and the store that the user has named."""
-    name = run
-    written = [read_place(site) for site in sites or ()]
-    places, ssh_options = [each.place for each in written], ssh_options_in(written)
+    name, file = run, None
     existing_root = _existing_folder(run, directory)
     needs_run_file = existing_root is None or Path(run).is_file()
-    run_file = file_of_run(run, directory) if needs_run_file else None
-    if run_file is not None:
+    if needs_run_file and (run_file := file_of_run(run, directory)):
         file = read_sites(run_file, run_file.stem)
-        name = file.name
-        at = at or file.launch.at
-        ssh_options = {**file.ssh_options, **ssh_options}
-        known = RunFolder(directory or folder_named(name).root)
-        has_recorded_places = known.places_file.exists()
-        places += [
-            place
-            for place in file.places
-            if place in known.unconfirmed_places or not has_recorded_places
-        ]
+        name, at = file.name, at or file.launch.at
     elif existing_root == Path(run):  # `run` is a folder, whose name may differ from the run's name
         name = invite_at(existing_root).run
     folder = _checked_folder(run, name, existing_root or directory)
-    return name, replace(folder, ssh_options=ssh_options), places, at
+    written, store = [read_place(site) for site in sites or ()], store_of(name, at)
+    places = [each.place for each in written]
+    if file is not None:
+        folder = folder.with_typed(Allowlist.of_file(file))
+        places += [] if folder.is_launched else file.places
+    return name, folder.with_typed(Allowlist.of_options(written, store)), places, store
 
 
 def _existing_folder(run: str, directory: Path | None) -> Path | None:

@@ -13,7 +13,8 @@ import typer
 from atoll.cli.launched_run import launched_run
 from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json
 from atoll.core.settings import SettingsError
-from atoll.launcher.engines.calls import EngineError, printable
+from atoll.core.wording import printable
+from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.found_run import FoundRun
 
 

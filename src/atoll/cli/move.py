@@ -17,6 +17,7 @@ from atoll.common.protocol.invite import INVITE, invite_to, text_of
 from atoll.common.store.log.identity import reserve
 from atoll.common.store.log.moving import move_run
 from atoll.common.store.places import checked_place, store_at
+from atoll.launcher.config.allowlist import Allowlist
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_folder import RunFolder
 
@@ -45,6 +46,8 @@ def move(
     reserve(target, invite.run_id, address)  # raises if the location is already in use
     move_run(source, target, address, show_progress)
     target.create(INVITE, text_of(invite))
+    if folder.is_launched:
+        folder.update(typed=folder.allowlist | Allowlist.of_options([], address))
     folder.replace_invite(invite)
     if as_json:
         print_json({"run": name, "place": address, "invite": str(folder.invite)})

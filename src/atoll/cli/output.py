@@ -16,6 +16,8 @@ from typing import Annotated, Any, Final
 import typer
 from rich.console import Console
 
+from atoll.core.wording import printable
+
 
 def path_of_run(path: Path) -> Path:
     """Replace the name of a run from `atoll up` by its folder: `reef` by `.atoll/runs/reef`."""
@@ -94,8 +96,8 @@ def print_json(document: Mapping[str, Any]) -> None:
 
 
 def warn(text: str) -> None:
-    """Print to standard error."""
-    print(text, file=sys.stderr)
+    """Print to standard error. The text may quote another machine."""
+    print(printable(text), file=sys.stderr)
 
 
 def can_prompt() -> bool:

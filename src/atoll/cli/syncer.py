@@ -114,8 +114,7 @@ def _settings_file_in(folder: RunFolder) -> Path:
 
     `atoll up` adds settings that aren't in the run file, so its runs use the saved settings.
     """
-    is_from_atoll_up = folder.places_file.exists()
-    if is_from_atoll_up:
+    if folder.is_launched:
         return folder.resolved
     if not (folder.invite.exists() and folder.run_file.exists()):
         raise SettingsError(

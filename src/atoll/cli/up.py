@@ -33,10 +33,11 @@ from atoll.cli.up_run_file import (
     without_unset,
 )
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.allowlist import Allowlist
 from atoll.launcher.config.lookup import folder_named
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import sites_in
-from atoll.launcher.config.ssh_command import read_place, ssh_options_in
+from atoll.launcher.config.sites import sites_in, store_of
+from atoll.launcher.config.ssh_command import read_place
 from atoll.launcher.request import LaunchRequest
 
 
@@ -199,11 +200,11 @@ def up(
     }
     launch_table = without_unset(launch_options) | ({"standbys": False} if no_standbys else {})
 
-    def meet_machines(run: str, folder: RunFolder, places: list[str], store: str) -> None:
+    def meet_machines(run: str, folder: RunFolder, places: list[str]) -> None:
         confirm_host_keys(places, run, folder, accepts_host_keys)
         # With --new or an empty --dir, the user doesn't mean a run that somebody else has started.
         if folder.invite.exists() or not (is_new or directory):
-            update_run_folder(run, folder, places, store)
+            update_run_folder(run, folder, places)
 
     if sites and words:  # `words` is the training command
         name = name or default_name()
@@ -214,9 +215,9 @@ def up(
         }
         folder = RunFolder(directory) if directory else folder_named(name)
         written = [read_place(site) for site in sites]
-        folder = replace(folder, ssh_options=ssh_options_in(written))
+        folder = folder.with_typed(Allowlist.of_options(written, store_of(name, at)))
         if not only_print:
-            meet_machines(name, folder, [each.place for each in written], at)
+            meet_machines(name, folder, [each.place for each in written])
         text = run_file_text(tables, written, gpus, name, folder)
         source = RunSource(file=sites_in(tomllib.loads(text)), text=text, path=None, folder=folder)
     elif sites or not words or len(words) > 1:
@@ -230,7 +231,7 @@ def up(
         source = read_run_file(words[0], directory, continues)
         if not only_print:
             file = source.file
-            meet_machines(file.name, source.folder, file.places, file.launch.at)
+            meet_machines(file.name, source.folder, file.places)
 
     if only_print:
         rendered = LaunchRequest(source.file, source.folder).render()

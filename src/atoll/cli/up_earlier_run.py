@@ -27,12 +27,13 @@ from atoll.cli.down import take_down
 from atoll.cli.output import can_prompt, warn
 from atoll.cli.up_run_file import RunSource
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.launch_record import Experiment
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
 from atoll.launcher.down_model import ExportOptions
 from atoll.launcher.earlier_model import NOTE_FILE, last_fetched, record_new_start
-from atoll.launcher.experiment import Experiment, experiment_of, saved_experiment
+from atoll.launcher.experiment import experiment_of
 from atoll.launcher.found_run import found_run
 from atoll.launcher.health import REPEAT
 from atoll.launcher.placement import PlaceSurvey
@@ -100,7 +101,7 @@ def _choose(source: RunSource, stated: EarlierRunChoice) -> tuple[EarlierRunChoi
     changed, the user is asked.
     """
     experiment = experiment_of(source.file, source.path, source.folder)
-    earlier = saved_experiment(source.folder)
+    earlier = source.folder.record.experiment
     if earlier is None or stated is not EarlierRunChoice.UNSTATED:
         return stated, experiment
     if changes := experiment.changes_since(earlier):

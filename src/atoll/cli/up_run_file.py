@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from typing import Any
 import tomli_w
 
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.allowlist import Allowlist
 from atoll.launcher.config.lookup import file_of_run, folder_named
 from atoll.launcher.config.run_folder import RunFolder, run_file_name
 from atoll.launcher.config.sites import SitesFile, read_sites
@@ -92,7 +93,7 @@ def read_run_file(run: str, directory: Path | None, continues: bool) -> RunSourc
     path = path or Path(run)  # if there is no such file, reading it raises the error
     file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
     folder = RunFolder(directory) if directory else (_folder_of(path) or folder_named(file.name))
-    return RunSource(file, text, path, replace(folder, ssh_options=file.ssh_options))
+    return RunSource(file, text, path, folder.with_typed(Allowlist.of_file(file)))
 
 
 def _fetched_run_file(name: str) -> Path | None:

@@ -84,8 +84,7 @@ def watch(
     """
     run = updated_run_path(run, sites, at, accepts_host_keys)
     with ExitStack() as stack:
-        was_started_by_up = RunFolder(run).places_file.exists()
-        if was_started_by_up:
+        if RunFolder(run).is_launched:
             # A monitor also asks the run's machines, so its polls can say why a syncer is silent.
             monitor = stack.enter_context(monitoring(RunFolder(run)))
             poll_again = monitor.poll

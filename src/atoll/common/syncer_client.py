@@ -15,7 +15,6 @@ The functions differ in what they do if the syncer doesn't answer:
 
 from __future__ import annotations
 
-import json
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
@@ -28,12 +27,14 @@ from atoll.common.links.bulk_connection import BulkConnection, Request
 from atoll.common.links.conversation import Conversation
 from atoll.common.links.endpoint import Endpoint, endpoint_of
 from atoll.common.links.rate_limit import RateLimit
-from atoll.common.observe.status import Status
+from atoll.common.observe.dashboard.past import checked_past
+from atoll.common.observe.status import Status, checked_status
 from atoll.common.protocol.constants import (
     DONE,
     EVALUATION,
     FINAL_LOSS,
     GIVEN_UP,
+    HISTORY,
     NO_FILES,
     RETIRE,
     REVOKE,
@@ -80,7 +81,7 @@ class SyncerAnswer(NamedTuple):
     """The result of one request."""
 
     document: Any
-    """The answer's JSON. Empty if there was no answer, or it had no body."""
+    """A `Status` or a `Past`. Empty if there was no answer, or it had no body."""
     why_failed: str = ""
     """Why the syncer didn't answer; empty if it did."""
 
@@ -216,11 +217,7 @@ def ask_syncer(
             endpoint = replace(endpoint, addresses=(address,), connect_s=limit_s, stall_s=limit_s)
         try:
             body = _send_once(endpoint, request, limit_s)
-            document = json.loads(body or b"{}")
-            # A status has the key "phase", a history has "figures", and commands return no body.
-            if body and not {"phase", "figures"} & {*document}:
-                raise ValueError("its response isn't from a syncer")
-            return SyncerAnswer(document)
+            return SyncerAnswer(_document_in(body, path))
         except RefusedError as error:
             _raise_if_final(error, endpoint)
             # Every refusal from a syncer has a code.
@@ -229,6 +226,17 @@ def ask_syncer(
         except (LinkError, ValueError) as error:
             failures.append(str(error) if isinstance(error, LinkError) else f"{endpoint}: {error}")
     return SyncerAnswer({}, "; ".join(failures))
+
+
+def _document_in(body: bytes, path: str) -> Any:
+    """Decode and check an answer. Only the status and the history have a body."""
+    if path not in (STATUS, HISTORY):
+        return {}
+    try:
+        document = msgspec.json.decode(body)
+        return checked_past(document) if path == HISTORY else checked_status(document)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"its response isn't from a syncer ({error})") from None
 
 
 def _raise_if_final(error: RefusedError, endpoint: Endpoint) -> None:

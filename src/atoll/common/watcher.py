@@ -15,8 +15,6 @@ import math
 import time
 from dataclasses import dataclass, field
 
-import msgspec
-
 from atoll.common.observe.dashboard.history import SAVE_EVERY_S
 from atoll.common.observe.dashboard.past import Past, load_history
 from atoll.common.observe.status import Status, is_at_rest, load_status
@@ -164,8 +162,8 @@ def dashboard_address(invite: Invite) -> str:
 def history_of(watcher: Watcher) -> Past:
     """The data for the dashboard. Falls back to the saved copy if the syncer doesn't answer."""
     document, why = watcher.ask(HISTORY)
-    if document:
-        return msgspec.convert(document, Past)
+    if isinstance(document, Past):
+        return document
     past = load_history(watcher.blobs) if watcher.blobs is not None else Past()
     if not past.status:
         raise UnreachableError(

@@ -5,10 +5,18 @@ These are only building blocks. Whole messages are in `explain.py` and `troubles
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 MOST_NAMES = 5
 """A sentence names at most this many sites."""
+_CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff]")
+"""Matches escape sequences, control characters except tabs and line breaks, and surrogates."""
+
+
+def printable(text: str) -> str:
+    """Remove the codes with which text from another machine could control the terminal."""
+    return _CONTROL.sub("", text)
 
 
 def enumerated(names: Sequence[str]) -> str:

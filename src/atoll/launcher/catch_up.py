@@ -1,39 +1,45 @@
-"""Brings the run's folder on this machine up to date, from the copies on the run's machines.
+"""Brings the run's folder on this computer up to date, from the copies on the run's machines.
 
 So a colleague or a second laptop can use every command, and the first laptop learns what they have
-changed. `config/run_copy.py` describes the copies. The newest one wins, by two numbers in it: the
-*generation*, which rises when a run is rescued from a site's copy of the model, and the revision.
+changed. `config/run_copy.py` describes the copies, and how they prove themselves.
 
-A machine could have written anything into its copy. So the run's store has to be named by the user,
-and the places that a copy lists are *unconfirmed*: nothing contacts them until the user names them.
+    the copies say                            then
+    something that is damaged or unproven     that copy is ignored, and the user is told where it is
+    different things, and all are proven      the newest wins: by generation, and then by revision
+    things of which neither is newer          the command stops, because one machine lies
+
+Nothing is written before the winner has passed every check. Even then, it adds nothing to what may
+be contacted (`config/allowlist.py`).
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
-from pathlib import Path
-from shlex import quote
+from dataclasses import replace
+from itertools import combinations
 from typing import NamedTuple
 
-from atoll.common.protocol.invite import INVITE, invite_in
+from msgspec import structs
+
 from atoll.common.store import StoreError
-from atoll.common.store.disk import write_whole
 from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.places import is_bucket, store_at
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_copy import RunCopy
+from atoll.launcher.config.allowlist import site_options_for
+from atoll.launcher.config.launch_record import LeftOff, PartAt
+from atoll.launcher.config.ports import LOOPBACK
+from atoll.launcher.config.run_copy import BadRecordsError, Records, RunCopy, copy_in, write_copy
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import HERE, SYNCER
+from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.earlier_model import fetched_from
-from atoll.launcher.engines.calls import EngineError, printable
-from atoll.launcher.placement import left_off_in, recorded_places
+from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.places import Places, in_parallel
+from atoll.syncer.service_settings import ServiceSettings
 
 
 class FoundCopy(NamedTuple):
-    """A copy, with the part in whose folder it was found, and that part's place."""
+    """A checked copy, with the part in whose folder it was found, and that part's place."""
 
     copy: RunCopy
     name: str
@@ -41,26 +47,23 @@ class FoundCopy(NamedTuple):
 
 
 def catch_up(
-    run: str,
-    folder: RunFolder,
-    named_places: Collection[str],
-    store: str,
-    say: Callable[[str], None],
+    run: str, folder: RunFolder, named_places: Collection[str], say: Callable[[str], None]
 ) -> None:
-    """Create or update the run's folder, if a named or a recorded place has a newer copy.
-
-    `store` is the run's bucket or shared folder, if the user has named one. Raises SettingsError.
+    """Create or update the run's folder, if a named or a recorded place has a newer copy. Raises
+    SettingsError.
     """
-    trusted = {HERE, *named_places, *(_places_in(folder) - folder.unconfirmed_places)}
-    if folder.unconfirmed_places & trusted:
-        _save_unconfirmed(folder, trusted)
-        folder.save_ssh_options()
-    found = _copies_of_this_run(run, folder, trusted - _cleared_places(folder) | {*named_places})
+    if folder.is_launched and folder.allowlist != folder.record.typed:
+        with folder.locked():
+            folder.update(typed=folder.allowlist)
+    recorded = [part.place for part in folder.record.parts]
+    found = _copies_at({*named_places, *recorded}, run, folder, say)
+    found = [each for each in found if _is_same_run(each.copy.run_ids, folder.run_ids)]
     if not found:
         return
-    newest = max(found, key=lambda each: (each.copy.version, bool(each.copy.files)))
-    own_version = len(folder.run_ids), folder.revision
+    newest = max(found, key=lambda each: (each.copy.version, each.copy.records is not None))
+    own_version = len(folder.run_ids), folder.record.revision
     generation = max(own_version, newest.copy.version)[0]
+    _refuse_disagreement(run, folder, [each for each in found if each.copy.version > own_version])
     outdated = {e.place for e in found if e.name == SYNCER and len(e.copy.run_ids) < generation}
     for place in sorted(outdated):
         say(f"{place} still has the run from before a rescue. The newer run is used")
@@ -68,29 +71,94 @@ def catch_up(
     was_taken_down = not folder.run_ids and fetched_from(newest.copy.run_ids[-1:])
     if newest.copy.version <= own_version or was_taken_down:
         return
-    if not newest.copy.files:
-        option = f"--site {quote(printable(newest.copy.syncer_place))}"
+    if newest.copy.records is None:
+        option = site_options_for([newest.copy.syncer_place])
         if outdated or 0 < own_version[0] < generation:
             raise SettingsError(
                 f"the run went on with another syncer. If it is yours, add {option}"
             )
         say(f"the run's syncer wasn't found. If that machine is yours, add {option}")
         return
-    _check(run, folder, newest, store)
-    with folder.locked():
-        newest.copy.write_to(folder)
-        _use_own_address(folder, newest, trusted)
-        _save_unconfirmed(folder, trusted)
-        folder.save_ssh_options()
-        folder.hide_from_git()
+    _take_over(newest, newest.copy.records, folder)
     say(f"{'updated' if own_version[0] else 'found'} run {run!r} from {newest.place}")
-    if options := _options_for_unconfirmed(folder):
+    if options := site_options_for(folder.untyped_places):
         say(f"it also uses places that aren't contacted unless you add them: {options}")
+
+
+def _copies_at(
+    places: Iterable[str], run: str, folder: RunFolder, say: Callable[[str], None]
+) -> list[FoundCopy]:
+    """The copies at these places that pass all checks."""
+
+    def copies_at(place: str) -> list[FoundCopy]:
+        found, reasons = [], set()
+        with suppress(EngineError):  # the command itself reports a place that doesn't answer
+            for name, raw in engines[place].read_run_copies().items():
+                try:
+                    found.append(FoundCopy(copy_in(raw, run), name, place))
+                except BadRecordsError as error:
+                    reasons.add(str(error))
+        if reasons:
+            say(f"ignoring the damaged or forged records on {place}: {min(reasons)}")
+        return found
+
+    with closing(Places(run, folder)) as engines:
+        return [each for there in in_parallel(copies_at, sorted(places)) for each in there]
+
+
+def _is_same_run(ids: list[str], other_ids: list[str]) -> bool:
+    """Whether the rescues that have led to one list of IDs may have led on to the other."""
+    return all(one == other for one, other in zip(ids, other_ids, strict=False))
+
+
+def _refuse_disagreement(run: str, folder: RunFolder, found: list[FoundCopy]) -> None:
+    """Raise SettingsError if two of these copies can't both be true."""
+    first_step = f"move {folder.root} away, and " if folder.is_launched else ""
+    fix = f"Nothing proves either right: {first_step}name only the machines that you trust"
+    for one, other in combinations(found, 2):
+        both = f"{one.place} ({one.name}) and {other.place} ({other.name})"
+        if not _is_same_run(one.copy.run_ids, other.copy.run_ids):
+            raise SettingsError(f"{both} have different runs named {run!r}. {fix}")
+        records = one.copy.records, other.copy.records
+        if one.copy.version == other.copy.version and all(records) and records[0] != records[1]:
+            raise SettingsError(f"{both} have different records of run {run!r}. {fix}")
+
+
+def _take_over(found: FoundCopy, records: Records, folder: RunFolder) -> None:
+    """Write a copy to the folder, without anything that only the user may choose."""
+    allowlist, own = folder.allowlist, folder.record
+    invite = allowlist.checked(records.parsed_invite())
+    if folder.store and not invite.store:
+        raise SettingsError(f"{found.place} denies that the run is in {folder.store}")
+    # [service] can name other machines. `atoll up` takes all of it from the user, except the port.
+    settings = records.parsed_settings()
+    settings = replace(settings, service=ServiceSettings(LOOPBACK, settings.service.port))
+
+    parts = _with_own_address(records, found, folder)
+    # A copy can't make this computer forget a part that may still run, and cost money.
+    unremoved = [*own.parts, *(part.part_at for part in own.left_off if not part.is_removed)]
+    forgotten = [LeftOff(*part) for part in unremoved if part not in parts]
+    left_off = {part.part_at: part for part in (*records.left_off, *forgotten)}
+    records = structs.replace(records, parts=parts, left_off=tuple(left_off.values()))
+    with folder.locked():
+        folder.hide_from_git()
+        copy = structs.replace(found.copy, records=records)
+        write_copy(copy, folder, invite, settings, structs.replace(own, typed=allowlist))
+
+
+def _with_own_address(records: Records, found: FoundCopy, folder: RunFolder) -> tuple[PartAt, ...]:
+    """The run's parts, with the copy's machine under this user's name for it, such as an alias."""
+    theirs = dict(records.parts).get(found.name, found.place)
+    mentioned = {place for _, place in records.parts} | {part.on for part in records.left_off}
+    # Machines that share a home folder see each other's copies, so both names may be the run's.
+    if folder.allowlist.allows("place", theirs) or found.place in mentioned:
+        return records.parts
+    return tuple(PartAt(name, found.place if on == theirs else on) for name, on in records.parts)
 
 
 def why_deleted(run: str, folder: RunFolder) -> str:
     """A sentence if the run has vanished from its bucket, but not through this machine's `down`."""
-    was_there = folder.syncer_ran_flag.exists() and not folder.fetched_flag.exists()
+    was_there = folder.record.has_run and not folder.record.was_fetched
     with suppress(StoreError):
         if was_there and is_bucket(folder.store) and store_at(folder.store).get(RUN_ID) is None:
             return (
@@ -99,84 +167,3 @@ def why_deleted(run: str, folder: RunFolder) -> str:
                 f"`atoll down {run}` downloads a site's copy of the model"
             )
     return ""
-
-
-def refuse_unconfirmed_places(folder: RunFolder) -> None:
-    """Raise SettingsError if the run has parts at places that the user hasn't named."""
-    if options := _options_for_unconfirmed(folder):
-        raise SettingsError(
-            "the run also uses other places. If these are yours, add them to this command: "
-            + options
-        )
-
-
-def _options_for_unconfirmed(folder: RunFolder) -> str:
-    places = dict.fromkeys(part.place for part in recorded_places(folder))
-    unconfirmed = [place for place in places if place in folder.unconfirmed_places]
-    return printable(" ".join(f"--site {quote(place)}" for place in unconfirmed))
-
-
-def _places_in(folder: RunFolder) -> set[str]:
-    """All places that the run's folder mentions."""
-    return {part.place for part in recorded_places(folder)} | {e.on for e in left_off_in(folder)}
-
-
-def _cleared_places(folder: RunFolder) -> set[str]:
-    """The places that are no longer in the run. They may be gone, and would take long to ask."""
-    return _places_in(folder) - {part.place for part in recorded_places(folder)}
-
-
-def _save_unconfirmed(folder: RunFolder, trusted: set[str]) -> None:
-    write_whole(folder.unconfirmed_file, json.dumps(sorted(_places_in(folder) - trusted)))
-
-
-def _copies_of_this_run(run: str, folder: RunFolder, places: Iterable[str]) -> list[FoundCopy]:
-    """The copies at these places, without those of another run that only has the same name."""
-    with closing(Places(run, folder)) as engines:
-
-        def copies_at(place: str) -> list[FoundCopy]:
-            with suppress(EngineError):  # the command itself reports a place that doesn't answer
-                copies = engines[place].read_run_copies()
-                return [FoundCopy(copy, name, place) for name, copy in copies.items()]
-            return []
-
-        found = [each for there in in_parallel(copies_at, sorted(places)) for each in there]
-    # All generations of a run begin with the same ID.
-    first_ids = {*folder.run_ids[:1]} or {each.copy.run_ids[0] for each in found}
-    if len(first_ids) > 1:
-        where = ", ".join(dict.fromkeys(each.place for each in found))
-        raise SettingsError(f"{where} have different runs named {run!r}: name only one's places")
-    ours = [each for each in found if each.copy.run_ids[0] in first_ids]
-    return [each for each in ours if not _is_forged(each.copy, folder)]
-
-
-def _is_forged(copy: RunCopy, folder: RunFolder) -> bool:
-    """Whether a copy would replace the folder's keys, although its maker didn't have them."""
-    if not folder.secret.exists() or len(copy.run_ids) < len(folder.run_ids):
-        return False
-    if len(copy.run_ids) > len(folder.run_ids):
-        return folder.proof not in copy.earlier_proofs
-    return bool(copy.files) and copy.files.get("keys/secret") != folder.secret.read_text()
-
-
-def _check(run: str, folder: RunFolder, found: FoundCopy, named_store: str) -> None:
-    """Raise unless a copy with the run's keys may replace what the folder has."""
-    copy = found.copy
-    invite = invite_in(copy.files.get(INVITE, "").encode(), Path(found.place))
-    if (invite.run, invite.run_id) != (run, copy.run_ids[-1]):
-        raise SettingsError(f"{found.place} has false records of the run: don't trust that machine")
-    if invite.store not in ("", named_store, folder.store):
-        option = f"--at {quote(printable(invite.store.rpartition('/')[0]))}"
-        raise SettingsError(
-            f"the run is in a store. If that is yours, add it to this command: {option}"
-        )
-
-
-def _use_own_address(folder: RunFolder, found: FoundCopy, trusted: set[str]) -> None:
-    """Record the machine with the copy under the user's name for it, such as an SSH alias."""
-    recorded = recorded_places(folder)
-    theirs = dict(recorded).get(found.name)
-    # Machines that share a home folder see each other's copies, so both names may be the run's.
-    if theirs not in trusted and found.place not in _places_in(folder):
-        renamed = [(name, found.place if place == theirs else place) for name, place in recorded]
-        write_whole(folder.places_file, json.dumps(renamed))

@@ -35,9 +35,12 @@ from atoll.common.protocol import AccessError
 from atoll.common.protocol.invite import Invite
 from atoll.common.protocol.passes import Role
 from atoll.common.store import StoreError
+from atoll.common.store.log import OtherRun
 from atoll.common.store.log.identity import delete_run
 from atoll.common.store.places import any_name_in, store_at
 from atoll.common.watcher import Poll
+from atoll.launcher.config.allowlist import UntypedStoreError
+from atoll.launcher.config.launch_record import PartAt
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.down_model import ExportOptions, save_model
 from atoll.launcher.down_records import save_run_file, save_transient_logs, site_outputs
@@ -48,7 +51,7 @@ from atoll.launcher.health import best_checkpoint
 from atoll.launcher.model.weight_formats import WeightFormat
 from atoll.launcher.node.part import PartState
 from atoll.launcher.outputs import Node, OutputFolder, nodes_of, output_path_of, remove_part
-from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.places import in_parallel, naming_errors
 from atoll.launcher.relay import end_relay
 
@@ -118,15 +121,14 @@ class Teardown:
     def end(self, options: ExportOptions, discards: bool) -> None:
         """End the run, stop its parts, fetch and delete. With `discards`, nothing is fetched."""
         run = self.run
-        # Clearing a machine that has come back needs neither the run's store nor its other places.
-        invite = None if discards and _is_left_over(run) else run.invite()
+        invite = self._invite_for_clearing() if discards else run.invite()
         if run.is_by_hand:
             _require_owner(run)
         # Without the run's folder, the invite was read from the syncer, which may be an old one.
         is_invite_from_syncer = not run.folder.invite.exists()
         if invite is not None and is_invite_from_syncer and not discards:
             refuse_replaced_syncer(invite.run_id)
-        output = self._output_folder()
+        output = self._output_folder(invite)
         try:
             if invite is not None:
                 self._end_gracefully(invite, discards)
@@ -160,10 +162,34 @@ class Teardown:
     def rescue(self, out: Path) -> None:
         """Stop the run, and fetch only its float32 weights into `out`. Raises EngineError."""
         self._stop_all()
-        self._fetch_model(self._output_folder(), ExportOptions(out, partial=True, fp32=True))
+        self._fetch_model(
+            self._output_folder(self.run.invite()), ExportOptions(out, partial=True, fp32=True)
+        )
 
-    def _output_folder(self) -> OutputFolder:
-        known_by = self.run.syncer or self.run.invite()
+    def _invite_for_clearing(self) -> Invite | None:
+        """With --discard, clear all that the user has typed, and say how to clear the rest."""
+        run = self.run
+        if _is_left_over(run):  # the run's store and its other places are cleared already
+            return None
+        for place in run.untyped_places:
+            run.failed_places.pop(place, None)
+            self.kept.append(
+                f"the run's records name {place}, which you haven't. If it is yours, it may still "
+                f"cost money. Clear it: {run.folder.clearing_command(run.name, place)}"
+            )
+        try:
+            return run.invite()
+        except UntypedStoreError as error:
+            command = f"atoll down {run.name} {error.option} --discard"
+            self.kept.append(f"the run's records name a store. If it is yours, clear it: {command}")
+        except (AccessError, LinkError) as error:
+            if run.folder.invite.exists():
+                raise
+            self.kept.append(f"kept the files in {run.store}: {error}")
+        return None
+
+    def _output_folder(self, invite: Invite | None) -> OutputFolder:
+        known_by = self.run.syncer or invite
         # The run's first ID, because a rescued run keeps its output folder.
         run_ids = self.run.folder.run_ids or [known_by.run_id if known_by else ""]
         return OutputFolder(self.run.name, run_ids[0], self.say)
@@ -253,11 +279,10 @@ class Teardown:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             self._history = found.past
             self.status = found.past.status
-        was_started_by_up = run.folder.places_file.exists()
-        if was_started_by_up and not self.problems:
+        if run.folder.is_launched and not self.problems:
             # If a site can't be removed, the user repeats `atoll down` when the syncer is already
-            # deleted. This file then shows that the model was fetched, and isn't lost.
-            run.folder.fetched_flag.touch()
+            # deleted. The record then shows that the model was fetched, and isn't lost.
+            run.folder.update(was_fetched=True)
 
     def _fetch_files(self, output: OutputFolder) -> None:
         """Download the stopped parts' files, and set `unfinished_sites` and `best_checkpoint`."""
@@ -343,15 +368,19 @@ class Teardown:
                     engine = run.places[part.place]
                     self.kept += remove_part(engine, part.name, self._fetched_nodes.get(part))
         if invite is not None and invite.store and run.syncer_place not in run.failed_places:
-            delete_run(invite.store, invite.run_id)
-            other = any_name_in(store_at(invite.store))
-            if other is not None:
-                self.kept.append(
-                    f"kept files that aren't Atoll's in {invite.store}, such as {other}"
-                )
+            self._delete_store(invite)
         if not run.failed_places and run.folder.invite.exists():
             others = run.folder.delete()
             if others:
                 self.kept.append(
                     f"kept files that aren't Atoll's in {run.folder.root}, such as {others[0]}"
                 )
+
+    def _delete_store(self, invite: Invite) -> None:
+        try:
+            delete_run(invite.store, invite.run_id)
+        except OtherRun:
+            self.kept.append(f"kept the files in {invite.store}, which another run has reserved")
+            return
+        if (other := any_name_in(store_at(invite.store))) is not None:
+            self.kept.append(f"kept files that aren't Atoll's in {invite.store}, such as {other}")

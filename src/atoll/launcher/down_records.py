@@ -12,7 +12,6 @@ from contextlib import suppress
 from atoll.common.observe.dashboard import SiteOutput
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines.calls import EngineError
-from atoll.launcher.experiment import saved_experiment
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.log_excerpts import NUM_SEARCHED_LINES, last_command_lines
 from atoll.launcher.outputs import LOG_LINES, OutputFolder
@@ -36,7 +35,7 @@ def save_run_file(run: FoundRun, output: OutputFolder) -> None:
 
 def site_outputs(run: FoundRun) -> dict[str, SiteOutput]:
     """Each site's command and last lines, for the saved dashboard. Skips unreachable sites."""
-    experiment = saved_experiment(run.folder)
+    experiment = run.folder.record.experiment
     commands = experiment.commands if experiment else {}
     outputs = {}
     for name, (place, _) in run.parts().items():

@@ -18,9 +18,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
-from atoll.common.store.disk import write_whole
+from atoll.launcher.config.launch_record import Experiment
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
 from atoll.launcher.working_folder import EXCLUSION_FILES
@@ -34,59 +32,6 @@ MAX_FOLDER_ENTRIES = 1000
 """A folder with more entries is assumed to hold data."""
 MAX_FILE_BYTES = 10**7
 """A larger file is assumed to hold data."""
-
-
-class Experiment(msgspec.Struct, frozen=True):
-    """The fingerprint of what a run's sites execute. It is stored as JSON in the run's folder."""
-
-    commands: dict[str, str]
-    """Each site's training command, by the site's name."""
-    variables: dict[str, dict[str, str]]
-    """Each site's environment variables."""
-    files: dict[str, str]
-    """The SHA-256 digest of each code or config file, by its path."""
-    setups: dict[str, str] = {}
-    """Each site's setup command."""
-
-    @property
-    def digest(self) -> str:
-        """One hash of all the files' paths and contents."""
-        return hashlib.sha256(msgspec.json.encode(self.files, order="sorted")).hexdigest()[:16]
-
-    def changes_since(self, earlier: Experiment) -> list[str]:
-        """Describe each difference from `earlier`, such as "train.py was edited".
-
-        Adding or removing sites is no change, unless all sites and all commands are new.
-        """
-        changes = []
-        for name, command in self.commands.items():
-            # A new site defaults to its current values, so that it compares as unchanged.
-            if earlier.commands.get(name, command) != command:
-                changes.append(f"the command was `{earlier.commands[name]}`, and is `{command}`")
-            if earlier.variables.get(name, self.variables[name]) != self.variables[name]:
-                changes.append(f"the env of {name} has changed")
-            if earlier.setups.get(name, self.setups[name]) != self.setups[name]:
-                changes.append("the setup has changed")
-        all_sites_are_new = self.commands.keys().isdisjoint(earlier.commands)
-        if all_sites_are_new and {*self.commands.values()}.isdisjoint(earlier.commands.values()):
-            changes.append("all sites and their commands are new")
-        for path, digest in earlier.files.items():
-            if not Path(path).exists():
-                changes.append(f"{path} was deleted")
-            elif self.files.get(path, digest) != digest:  # a file that no longer counts is ignored
-                changes.append(f"{path} was edited")
-        return list(dict.fromkeys(changes))  # without duplicates
-
-    def save(self, folder: RunFolder) -> None:
-        """Save this experiment in the run's folder, for the next `atoll up` to compare with."""
-        write_whole(folder.experiment, msgspec.json.encode(self).decode())
-
-
-def saved_experiment(folder: RunFolder) -> Experiment | None:
-    """The experiment that the run in this folder was last started with, if any."""
-    if not folder.experiment.exists():
-        return None
-    return msgspec.json.decode(folder.experiment.read_bytes(), type=Experiment)
 
 
 def experiment_of(file: SitesFile, run_file: Path | None, folder: RunFolder) -> Experiment:

@@ -4,10 +4,8 @@ A *part* is the syncer or a site, and its *place* (`on` in the run file) is the 
 where it was started, such as "ssh://me@box". A place that doesn't answer is recorded in
 `FoundRun.failed_places`, and isn't an error.
 
-Only places that the user has named are contacted: those that `atoll up` has recorded in the run's
-folder, and those in the run file or on the command line. The syncer's files also list the run's
-places and its store. But a remote machine could have written anything there, so the user has to
-confirm these by naming them too.
+Only what the user has typed is contacted (`config/allowlist.py`). The run's folder and the syncer's
+files may name more, and `FoundRun.refuse_untyped` then says what the user could add.
 
 A *store* is a bucket or shared folder that holds the run. An *invite* has the syncer's address (or
 the store) and the credentials for it.
@@ -16,23 +14,23 @@ the store) and the credentials for it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from shlex import quote
 from typing import NamedTuple
 
 from atoll.common.links.endpoint import find_invite
 from atoll.common.protocol.invite import Invite
 from atoll.common.watcher import Watcher
 from atoll.core.settings import SettingsError
+from atoll.launcher.config.allowlist import UntypedStoreError, site_options_for
+from atoll.launcher.config.launch_record import PartAt
 from atoll.launcher.config.lookup import folders_here, invite_at
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.answers import operators_invite
-from atoll.launcher.engines.calls import EngineError, printable
+from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import Part, PartState
-from atoll.launcher.placement import PartAt, left_off_in, recorded_places
 from atoll.launcher.places import Places, in_parallel
 from atoll.launcher.syncer_access import reaching
 
@@ -52,6 +50,8 @@ class FoundRun:
     folder: RunFolder
     store: str = ""
     """The run's bucket or shared folder, if the user has named one."""
+    discards: bool = False
+    """Whether the run is only to be cleared. No machine can prevent that with false records."""
     parts_by_place: dict[str, dict[str, PartState]] = field(default_factory=dict)
     """For each place that has answered, the state of each part there, by name."""
     failed_places: dict[str, str] = field(default_factory=dict)
@@ -76,7 +76,7 @@ class FoundRun:
         """
         self.parts_by_place = {}
         self.failed_places = {}
-        self._recorded = recorded_places(self.folder)
+        self._recorded = list(self.folder.record.parts)
         recorded_at = [part.place for part in self._recorded]
         distinct_places = dict.fromkeys([*named_places, *recorded_at])
         in_parallel(self._poll, distinct_places)
@@ -84,7 +84,8 @@ class FoundRun:
         place_of_part = {part.name: part.place for part in self._recorded}
         self.syncer_place = place_of_part.get(SYNCER, "")
         # If the syncer's place may have been forgotten, any syncer that we find is an old one.
-        if self.syncer_place or not forgotten_places:
+        is_syncer_needed = not (self.discards and self.folder.invite.exists())
+        if is_syncer_needed and (self.syncer_place or not forgotten_places):
             self._find_syncer()
         self._forget_foreign_parts()
         has_found_part = any(self.parts_by_place.values())
@@ -101,7 +102,7 @@ class FoundRun:
         The run's folder lists a part as *left off* once the user no longer names its place. Such
         places are no longer in the run, so their silence is no error.
         """
-        left_off = {PartAt(part.name, part.on) for part in left_off_in(self.folder)}
+        left_off = {part.part_at for part in self.folder.record.left_off}
         gone = {
             part.place
             for part in self._recorded
@@ -142,18 +143,23 @@ class FoundRun:
             places = [place for place in places if place == self.syncer_place]
         syncer_parts: dict[str, Part] = {}
         for place in places:
-            with self.recording_errors(place):
+            with suppress(EngineError) if self.discards else self.recording_errors(place):
                 part = self.places[place].read_syncer()
                 if part is not None:
                     syncer_parts[place] = part
         if not syncer_parts:
             return
+        if len({part.run_id for part in syncer_parts.values()}) > 1:
+            raise SettingsError(
+                f"{' and '.join(syncer_parts)} have different runs named {self.name!r}. Nothing "
+                "proves either right, so name only one run's machines"
+            )
         # Places that share a home directory all see the part. Prefer the place that it names.
         # `table` is the part's table in the run file.
         at_own_place = [place for place, part in syncer_parts.items() if part.table.on == place]
         place = at_own_place[0] if at_own_place else next(iter(syncer_parts))
         part = syncer_parts[place]
-        if part.run_id in self.folder.earlier_ids:
+        if part.run_id in self.folder.record.earlier_ids:
             return  # its log was lost, and the run has gone on with a new ID (`rescue.py`)
         if self.folder.run_id not in ("", part.run_id):  # "" if this machine has no such folder
             raise SettingsError(
@@ -204,38 +210,40 @@ class FoundRun:
     @property
     def is_by_hand(self) -> bool:
         """Whether the user has started the syncer and the sites manually, without `atoll up`."""
-        return self.folder.invite.exists() and not self.folder.places_file.exists()
+        return self.folder.invite.exists() and not self.folder.is_launched
 
     def invite(self) -> Invite | None:
         """The run's invite, with an operator's rights if the run's secret is available.
 
-        Returns None if no invite can be found. Raises SettingsError if the syncer names places or a
-        store that the user hasn't named.
+        Returns None if no invite can be found. Raises UntypedStoreError.
         """
         if self.folder.invite.exists():
             return invite_at(self.folder.root)
-        if self.syncer is None:
-            # Any site could have changed the invite in the store, so don't trust its `store`.
-            return replace(find_invite(self.store), store=self.store) if self.store else None
-        invite = operators_invite(self.syncer)
-        self._refuse_unconfirmed_places(self.syncer, invite)
-        return invite
+        if self.syncer is not None:
+            return self.folder.allowlist.checked(operators_invite(self.syncer))
+        if self.store:
+            return self.folder.allowlist.checked(replace(find_invite(self.store), store=self.store))
+        return None
 
-    def _refuse_unconfirmed_places(self, syncer: Part, invite: Invite) -> None:
-        """Raise SettingsError if the syncer claims places or a store that the user hasn't named.
+    @property
+    def untyped_places(self) -> list[str]:
+        """The places that the run uses if its records are true, but that the user hasn't typed."""
+        if self.syncer is None or self.folder.invite.exists():
+            return self.folder.untyped_places
+        allowlist = self.folder.allowlist
+        return [place for place in self.syncer.places if not allowlist.allows("place", place)]
 
-        Without the run's folder, all that we know comes from the syncer's machine.
-        """
-        claimed = dict.fromkeys([syncer.table.on, *syncer.places])
-        confirmed = (HERE, *self.parts_by_place, *self.failed_places)  # `HERE` is this machine
-        options = [f"--site {quote(place)}" for place in claimed if place not in confirmed]
-        if invite.store not in ("", self.store):
-            parent, _, _run_name = invite.store.rpartition("/")  # such as s3://bucket/reef
-            options.append(f"--at {quote(parent)}")
-        if options:
+    def refuse_untyped(self) -> None:
+        """Raise SettingsError if ending the run would leave out a place, or its store."""
+        options = [site_options_for(self.untyped_places)]
+        try:
+            self.invite()
+        except UntypedStoreError as error:
+            options.append(error.option)
+        if any(options):
             raise SettingsError(
-                f"the syncer on {self.syncer_place} says that the run also uses other places. If "
-                f"these are yours, add them to this command: {printable(' '.join(options))}"
+                f"the records from {self.syncer_place} say that the run also uses other places. If "
+                f"these are yours, add them to this command: {' '.join(options).strip()}"
             )
 
     def open_watcher(self, invite: Invite) -> AbstractContextManager[Watcher]:
@@ -251,13 +259,13 @@ class FoundRun:
 
 @contextmanager
 def found_run(
-    name: str, folder: RunFolder, named_places: list[str], store: str
+    name: str, folder: RunFolder, named_places: list[str], store: str, discards: bool = False
 ) -> Iterator[FoundRun]:
     """Find a run's parts, and close the connections to their places afterwards.
 
     Raises SettingsError if there is no trace of the run.
     """
-    run = FoundRun(name, folder, store)
+    run = FoundRun(name, folder, store, discards)
     with closing(run.places):
         run.find(named_places)
         yield run

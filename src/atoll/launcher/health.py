@@ -18,9 +18,8 @@ from collections.abc import Collection, Mapping
 from atoll.common.observe.account import account_in
 from atoll.common.observe.status import HealthStatus, Status, worded_for
 from atoll.core.explain import Audience
-from atoll.core.wording import enumerated
+from atoll.core.wording import enumerated, printable
 from atoll.launcher.config.sites import SYNCER
-from atoll.launcher.engines.calls import printable
 from atoll.launcher.node.part import NOT_THERE, PartState
 from atoll.launcher.node.state import BestCheckpoint, LastHeard
 

@@ -38,7 +38,7 @@ def standbys_of(request: LaunchRequest, known: KnownRun, places: Places) -> list
 def leave_copies(request: LaunchRequest, known: KnownRun, places: Places, say: Announcer) -> None:
     """Upload the copies. The run goes on if that fails at some machine, but the user is told."""
     whole = next_copy(request.folder, known.parts[SYNCER].table.on)
-    copies = {name: replace(whole, files={}) for name in known.parts} | {SYNCER: whole}
+    copies = {name: replace(whole, records=None) for name in known.parts} | {SYNCER: whole}
     for part in standbys_of(request, known, places):
         copies[part.name] = replace(whole, is_standby=True)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from atoll.launcher.engines.calls import printable
+from atoll.core.wording import printable
 from atoll.launcher.node.supervisor import STARTING_AGAIN
 
 NUM_CRASH_LINES = 30

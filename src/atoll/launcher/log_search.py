@@ -133,7 +133,7 @@ class LogSearch:
         """Read the log in `blobs`, and its model if that is complete."""
         if not has_begun(blobs):
             # An empty log only proves that there is no model if no syncer has ever run.
-            self.result.was_read = not self.run.folder.syncer_ran_flag.exists()
+            self.result.was_read = not self.run.folder.record.has_run
             return
         found = stored_model(read_run(blobs))
         self.result.past = load_history(blobs)

@@ -72,7 +72,7 @@ def found_model(
             log = LogSearch(run, fp32, may_restart, say, stack).search(invite)
         if log.parameters is not None:
             parameters = _with_status(log.parameters, log.past.status)
-        elif run.syncer is None and run.folder.fetched_flag.exists():
+        elif run.syncer is None and run.folder.record.was_fetched:
             parameters = None  # an earlier `down` has fetched the model, and removed the syncer
         else:
             # Try the copies even if the log was read: the syncer may have begun a new log on an
@@ -132,7 +132,7 @@ def _raise_if_model_may_exist(run: FoundRun, log: LogResult, has_damaged_copies:
         raise EngineError("can't reach the syncer, which has the model")
     if not run.syncer_place and any(run.parts_by_place.values()):  # only sites were found
         raise EngineError("can't find the syncer: name its place with --site")
-    has_syncer_run = run.syncer is not None or run.folder.syncer_ran_flag.exists()
+    has_syncer_run = run.syncer is not None or run.folder.record.has_run
     if has_damaged_copies or has_syncer_run:
         why = _why_log_has_no_model(run, log)
         raise NoModelError(f"the syncer has no model ({why}), and no site has a whole copy")

@@ -35,10 +35,10 @@ from itertools import count
 from pathlib import Path, PurePosixPath
 
 from atoll.common.store.disk import write_whole
+from atoll.core.wording import printable
 from atoll.deleting import delete_file
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import PartFile
-from atoll.launcher.engines.calls import printable
 from atoll.launcher.engines.part_files import PartFiles, spare_bytes
 from atoll.launcher.node.part import LOG_FILES
 from atoll.launcher.places import naming_errors

@@ -145,7 +145,7 @@ class Overview:
 
 def overview_of(folder: RunFolder) -> Overview:
     """Poll the run in `folder` once, and sum it up."""
-    if not folder.places_file.exists():  # `atoll up` writes that file
+    if not folder.is_launched:
         return _overview_of_manual_run(folder)
     with monitoring(folder) as monitor:
         status, run = monitor.poll().status, monitor.run

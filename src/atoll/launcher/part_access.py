@@ -105,15 +105,12 @@ def _syncer_with_credentials(syncer: Part, folder: RunFolder, host: str, tunnel_
     `host` is the interface to listen on. `tunnel_key` is empty if no tunnels can be opened.
     """
     keys = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
-    # `earlier_account` has the time and cost so far, if the run continues an unfinished one.
-    paths = (*keys, folder.earlier_account)
-    files = {
-        str(path.relative_to(folder.root)): path.read_text() for path in paths if path.exists()
-    }
+    files = {str(path.relative_to(folder.root)): path.read_text() for path in keys if path.exists()}
     all_settings = read_run_file(folder.resolved).with_table("service", host=host)
     settings_toml = tomli_w.dumps(to_plain(all_settings))
     # With an address of its own, the syncer is reached without tunnels.
     authorized = public_key(tunnel_key) if tunnel_key and not syncer.table.address else ""
+    syncer = structs.replace(syncer, earlier_account=folder.record.earlier_account)
     return structs.replace(syncer, public_key=authorized, settings=settings_toml, files=files)
 
 

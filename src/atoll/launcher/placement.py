@@ -24,56 +24,15 @@ such a place answers again, the next `atoll up` or `atoll down` cleans it up.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable
-from typing import NamedTuple
 
-import msgspec
-
-from atoll.common.store.disk import write_whole
+from atoll.launcher.config.launch_record import LeftOff, PartAt
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER, SitesFile
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import PartState
 from atoll.launcher.outputs import OutputFolder, nodes_of, remove_part
 from atoll.launcher.places import Places, in_parallel
-
-
-class PartAt(NamedTuple):
-    """Identifies a part at a place. After a move, one name may be found at two places."""
-
-    name: str
-    place: str
-
-
-class LeftOff(msgspec.Struct, frozen=True):
-    """A part whose place the user no longer names. Stored in the run's folder."""
-
-    name: str
-    on: str
-    """The place. This field is stored, and is named as in the run file."""
-    is_removed: bool = False
-    """Whether the part has been stopped and removed from its place."""
-
-    @property
-    def part_at(self) -> PartAt:
-        """The part's name and place."""
-        return PartAt(self.name, self.on)
-
-
-def recorded_places(folder: RunFolder) -> list[PartAt]:
-    """The parts that `atoll up` may have started, as the run's folder records them."""
-    if not folder.places_file.exists():
-        return []
-    pairs = json.loads(folder.places_file.read_text(encoding="utf-8"))
-    return [PartAt(name, place) for name, place in pairs]
-
-
-def left_off_in(folder: RunFolder) -> list[LeftOff]:
-    """The left-off parts that the run's folder remembers."""
-    if not folder.left_off_file.exists():
-        return []
-    return msgspec.json.decode(folder.left_off_file.read_bytes(), type=list[LeftOff])
 
 
 class PlaceSurvey:
@@ -87,9 +46,9 @@ class PlaceSurvey:
         """Each place's *engine*: the object that accesses it."""
         self.folder = folder
         """The run's folder on this machine."""
-        self.recorded = recorded_places(folder)
+        self.recorded = list(folder.record.parts)
         """The run's parts as of the previous `atoll up`, until `save_parts` replaces them."""
-        self.left_off = left_off_in(folder)
+        self.left_off = list(folder.record.left_off)
         """The parts that the run no longer has, oldest entry first, including removed ones."""
         self.answered: dict[str, dict[str, PartState]] = {}
         """For each place that has answered, the state of each part there, by name."""
@@ -122,8 +81,8 @@ class PlaceSurvey:
         self.poll_once(failed)
 
     def add_answers(self, found: dict[str, dict[str, PartState]]) -> None:
-        """Take over the answers of places that were polled elsewhere: their parts' states."""
-        self.answered |= found
+        """Take over the parts' states at further places, which were polled elsewhere."""
+        self.answered = found | self.answered
 
     def refresh_answers(self) -> None:
         """Poll the places that have answered once more, after their parts have changed."""
@@ -198,7 +157,7 @@ class PlaceSurvey:
         self._save_left_off([self._with_current_address(entry, parts) for entry in entries])
 
         self.recorded = list(parts)
-        write_whole(self.folder.places_file, json.dumps(self.recorded))
+        self.folder.update(parts=tuple(parts))
         return [part for part in newly_left_off if part.place in self.unreachable]
 
     def _with_current_address(self, part: LeftOff, in_use: Collection[PartAt]) -> LeftOff:
@@ -214,8 +173,7 @@ class PlaceSurvey:
 
     def _save_left_off(self, parts: list[LeftOff]) -> None:
         self.left_off = list(dict.fromkeys(parts))
-        if parts or self.folder.left_off_file.exists():
-            write_whole(self.folder.left_off_file, msgspec.json.encode(self.left_off).decode())
+        self.folder.update(left_off=tuple(self.left_off))
 
     def unremoved(self) -> list[LeftOff]:
         """The parts that were left off, and may still be at their places."""

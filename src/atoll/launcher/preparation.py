@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 from pathlib import Path
 
@@ -29,6 +29,8 @@ from msgspec.structs import replace
 
 from atoll.common.protocol.site import MARKS
 from atoll.launcher.collected_errors import Announcer, CollectedErrors
+from atoll.launcher.config.launch_record import PartAt
+from atoll.launcher.config.run_copy import BadRecordsError, copy_in
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.host_keys import identity_files
@@ -37,7 +39,7 @@ from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
 from atoll.launcher.part_access import routes_to_syncer, with_credentials
 from atoll.launcher.parts import read_secrets, with_earlier_setup
-from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.places import Places, naming_errors
 from atoll.launcher.request import LaunchRequest
 from atoll.launcher.rescue import LogLostError, rescue
@@ -103,7 +105,7 @@ class Preparation:
         Until `lock` closes, no `atoll up` from another machine can change the run.
         """
         request, folder, known = self._request, self._folder, self._known
-        if folder.run_id in folder.earlier_ids:  # a rescue was interrupted in its last step
+        if folder.run_id in folder.record.earlier_ids:  # a rescue was interrupted
             folder.reset_for_new_id()
         request.check_folder()  # it has to be free, or hold the run that this command resumes
         yield "checking the sites"
@@ -135,12 +137,13 @@ class Preparation:
 
     def _refuse_outdated_folder(self, syncer_place: str) -> None:
         """Raise if another laptop has changed the run between `catch_up` and taking the lock."""
-        folder = self._folder
-        copy = self._places[syncer_place].read_run_copies().get(SYNCER)
-        if copy and list(copy.run_ids) == folder.run_ids and copy.revision > folder.revision:
-            raise EngineError(
-                f"another `atoll up` has just changed the run: {self._request.repeat}"
-            )
+        folder, copies = self._folder, self._places[syncer_place].read_run_copies()
+        with suppress(BadRecordsError):  # there is none yet, or `catch_up` has reported it
+            copy = copy_in(copies.get(SYNCER, b""), self._run_name)
+            if copy.run_ids == folder.run_ids and copy.revision > folder.record.revision:
+                raise EngineError(
+                    f"another `atoll up` has just changed the run: {self._request.repeat}"
+                )
 
     def _rescue_run(self) -> None:
         """Stop the sites, fetch the newest copy of the model, and drop the run's ID and keys."""

@@ -4,8 +4,8 @@
 
 `atoll up` sets the relay up when a site's connection test fails (`site_routes.py`). It runs as a
 separate process, `atoll relay`, so that it outlives `atoll up`. The process is controlled through
-the file `up/relay.json` in the run's folder: it follows changes to that file, and exits when the
-file is deleted or the run is over. A lock file ensures that a run has only one relay.
+the run's launch record: it follows changes to the record's `relay`, and exits when that is removed
+or the run is over. A lock file ensures that a run has only one relay.
 
 A *place* says where the syncer or a site runs, such as "ssh://me@box". `HERE` is this machine.
 While the user's machine is off, the relayed sites are disconnected, as in any network outage.
@@ -21,14 +21,11 @@ from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
-import msgspec
-
 from atoll.common.protocol.addresses import Address
-from atoll.common.store.disk import write_whole
 from atoll.common.syncer_client import RefusedHereError
 from atoll.common.watcher import Watcher
 from atoll.core.reasons import ENDED
-from atoll.deleting import delete_file
+from atoll.launcher.config.launch_record import Relay
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.ports import LOOPBACK, free_port
 from atoll.launcher.config.run_folder import RunFolder
@@ -39,35 +36,15 @@ from atoll.launcher.places import Places
 from atoll.threads import log_crash, new_thread
 
 POLL_S = 1.0
-"""How often the relay checks its file and the run's status."""
-
-
-class Relay(msgspec.Struct, frozen=True):
-    """The contents of `up/relay.json`: which ports the relay forwards."""
-
-    syncer_on: str
-    """The syncer's place."""
-    port: int
-    """The local port that leads to the syncer, both on this machine and at each of `places`."""
-    places: tuple[str, ...]
-    """The places of the relayed sites."""
-    commands: tuple[tuple[str, ...], ...]
-    """The `ssh` commands that the relay keeps running."""
-
-
-def saved_relay(folder: RunFolder) -> Relay | None:
-    """Read the relay's file; None if the run has no relay."""
-    with suppress(FileNotFoundError):
-        return msgspec.json.decode(folder.relay.read_bytes(), type=Relay)
-    return None
+"""How often the relay checks its record and the run's status."""
 
 
 def set_relay(folder: RunFolder, syncer: Part, relayed: Collection[str], places: Places) -> Relay:
-    """Write the relay's file for the sites at the `relayed` places, without starting the relay.
+    """Record the relay for the sites at the `relayed` places, without starting the relay.
 
     `places` has an engine for each place, which knows the `ssh` commands that reach it.
     """
-    before = saved_relay(folder)
+    before = folder.record.relay
     syncer_place = syncer.table.on  # the key `on` in the syncer's table of the run's config
     commands = []
     if syncer_place == HERE:
@@ -79,13 +56,13 @@ def set_relay(folder: RunFolder, syncer: Part, relayed: Collection[str], places:
     for place in relayed:
         commands += places[place].forwards_from_sites(port)
     relay = Relay(syncer_place, port, tuple(relayed), tuple(map(tuple, commands)))
-    write_whole(folder.relay, msgspec.json.encode(relay).decode())
+    folder.update(relay=relay)
     return relay
 
 
 def start_relay(folder: RunFolder) -> None:
     """Start the relay process, if the run needs one. A second relay exits at once."""
-    if folder.relay.exists():
+    if folder.record.relay is not None:
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "atoll", "relay", str(folder.root.absolute())],
             stdin=subprocess.DEVNULL,
@@ -97,8 +74,8 @@ def start_relay(folder: RunFolder) -> None:
 
 
 def end_relay(folder: RunFolder) -> None:
-    """Delete the relay's file, and wait until the relay process has exited."""
-    delete_file(folder.relay)
+    """Remove the relay from the record, and wait until the relay process has exited."""
+    folder.update(relay=None)
     with suppress(FileNotFoundError), folder.relay_lock.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)  # blocks while the relay holds its exclusive lock
 
@@ -107,7 +84,7 @@ def keep_relay(folder: RunFolder) -> None:
     """The main function of the relay process. Returns at once if another relay holds the lock."""
     with suppress(BlockingIOError), folder.relay_lock.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        while (relay := saved_relay(folder)) is not None:
+        while (relay := folder.record.relay) is not None:
             with ExitStack() as stack:
                 for command in relay.commands:
                     stack.enter_context(Forward([command]))  # restarts it whenever it exits
@@ -117,10 +94,10 @@ def keep_relay(folder: RunFolder) -> None:
 
 
 def _wait_for_end_or_change(folder: RunFolder, relay: Relay) -> bool:
-    """Wait until the syncer exits at the run's end (True), or the relay's file changes (False)."""
+    """Wait until the syncer exits at the run's end (True), or its record changes (False)."""
     invite = invite_at(folder.root)  # the syncer's addresses, and a credential for it
     watcher = Watcher(replace(invite, addresses=(Address(LOOPBACK, relay.port),)))
-    while saved_relay(folder) == relay:
+    while folder.record.relay == relay:
         with suppress(RefusedHereError):  # another run's syncer has the port by now
             poll = watcher.poll()
             # If the syncer doesn't answer, `status` is the last one that is known.

@@ -20,16 +20,16 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import msgspec
-
 from atoll.common.protocol.addresses import Address, parse_address
 from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.common.store.disk import write_whole
-from atoll.common.store.places import checked_place, is_bucket
+from atoll.common.store.places import is_bucket
 from atoll.common.syncer_client import has_syncer
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.deleting import delete_file
+from atoll.launcher.config.allowlist import Allowlist
+from atoll.launcher.config.launch_record import Experiment
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.new_folder import refuse_taken
 from atoll.launcher.config.ports import LOOPBACK, free_port
@@ -39,11 +39,9 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER, SitesFile, SiteTable
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import USE_BUCKET
-from atoll.launcher.experiment import Experiment
 from atoll.launcher.health import REPEAT
 from atoll.launcher.node.part import Part
 from atoll.launcher.parts import bare_parts, prices_of, syncer_candidates, syncer_table
-from atoll.launcher.placement import recorded_places
 from atoll.launcher.places import Places
 from atoll.syncer.settings import SyncerSettings
 
@@ -75,19 +73,20 @@ class LaunchRequest:
     repeat: str = REPEAT
     """The phrase that tells the user how to run `up` again without restarting the sites."""
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "folder", self.folder.with_typed(Allowlist.of_file(self.file)))
+
     @property
     def store(self) -> str:
         """The run's location in a bucket or shared folder; empty if it is on the syncer's disk."""
-        at = self.file.launch.at
-        return f"{checked_place(at)}/{self.file.name}" if at else ""
+        return self.file.store
 
     @property
     def model_to_send(self) -> Path | None:
         """The earlier model that still has to be uploaded to the syncer, if any."""
         # An earlier `up` may have recorded the model's path, and failed before the upload.
-        if self.earlier_model is None and self.folder.earlier_model.exists():
-            return Path(self.folder.earlier_model.read_text(encoding="utf-8"))
-        return self.earlier_model
+        recorded = self.folder.record.earlier_model
+        return self.earlier_model or (Path(recorded) if recorded else None)
 
     @property
     def _has_saved_settings(self) -> bool:
@@ -109,7 +108,7 @@ class LaunchRequest:
         beside_best_site = places[best_site.on].syncer_on
         if self.file.syncer.on:
             return self.file.syncer.on
-        return dict(recorded_places(self.folder)).get(SYNCER, beside_best_site)
+        return dict(self.folder.record.parts).get(SYNCER, beside_best_site)
 
     def settings_and_parts(
         self, places: Places, syncer_place: str
@@ -180,7 +179,7 @@ class LaunchRequest:
         """Raise SettingsError unless the folder is free, or has a run that this file resumes."""
         if not self.folder.invite.exists():
             # A run that has lost its log starts again under a new ID, so it lacks an invite too.
-            has_lost_log = bool(self.folder.earlier_ids)
+            has_lost_log = bool(self.folder.record.rescues)
             if not has_lost_log:
                 refuse_taken(self.folder.root, option="--dir")  # unless it is absent or empty
             return
@@ -190,7 +189,7 @@ class LaunchRequest:
         if invite.store != self.store:
             place = invite.store or "the folder of its syncer"
             raise SettingsError(f"the run's log is in {place}, and can't move: restore [launch] at")
-        if not self.folder.places_file.exists():  # only `atoll up` writes this file
+        if not self.folder.is_launched:
             self._check_prepared_by_hand(invite)
 
     def _check_prepared_by_hand(self, invite: Invite) -> None:
@@ -236,9 +235,8 @@ class LaunchRequest:
             folder.save_settings(settings)
         if has_tls:  # an existing run may have been local so far, or had another address
             self._enable_tls(addresses)
-        folder.places_file.parent.mkdir(exist_ok=True)
-        folder.save_ssh_options()
-        delete_file(folder.fetched_flag)  # the run will have a newer model than `down` fetched
+        # The run will have a newer model than `down` has fetched.
+        folder.update(typed=folder.allowlist, was_fetched=False)
         if self.earlier_model is not None:
             self._record_earlier_model(self.earlier_model)
         folder.hide_from_git()
@@ -260,15 +258,14 @@ class LaunchRequest:
 
     def _record_earlier_model(self, model: Path) -> None:
         """Record the model that the run continues from, and an unfinished run's time and cost."""
-        write_whole(self.folder.earlier_model, str(model.absolute()))
+        self.folder.update(earlier_model=str(model.absolute()))
         note = read_note(model)
         # An account has a run's time and cost up to the time `at`, which is 0 if it is empty.
         has_account = bool(note.account.at)
         if has_account and note.share_done < 1:  # so that the summary covers the whole run
-            account = msgspec.json.encode(note.account.continued_at(time.time()))
-            write_whole(self.folder.earlier_account, account.decode())
+            self.folder.update(earlier_account=note.account.continued_at(time.time()))
 
     def save_experiment(self) -> None:
         """Save this command's experiment, so that the next `atoll up` compares with it."""
         if self.experiment is not None:
-            self.experiment.save(self.folder)
+            self.folder.update(experiment=self.experiment)

@@ -20,9 +20,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-import msgspec
-
-from atoll.common.store.disk import write_whole
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.down import Teardown
@@ -85,8 +82,8 @@ def rescue(name: str, folder: RunFolder, say: Callable[[str], None]) -> None:
             f"the run had finished: `atoll down {name}` downloads its model and files"
         )
     say(f"the run has lost {_losses(heard)}")
-    write_whole(folder.earlier_model, str(model.absolute()))
+    folder.update(earlier_model=str(model.absolute()))
     if heard.account.at:
-        write_whole(folder.earlier_account, msgspec.json.encode(heard.account).decode())
+        folder.update(earlier_account=heard.account)
     end_relay(folder)
     folder.reset_for_new_id()

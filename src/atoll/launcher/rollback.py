@@ -69,9 +69,8 @@ class Rollback:
         were_stopped += [self._try(self._stop, part) for part in started if part.is_syncer]
 
         # Keep a run that continues an earlier model, or the next `up` would start from scratch.
-        # (A run has earlier IDs if it was rescued from a site's copy of the model.)
         request, folder = self._request, self._folder
-        has_earlier_model = request.earlier_model is not None or bool(folder.earlier_ids)
+        has_earlier_model = request.earlier_model is not None or bool(folder.record.rescues)
         # If the syncer itself has stopped the sites at the start, its merges aren't worth keeping.
         has_model = has_earlier_model or (may_have_merged and not self._known.was_stopped_at_start)
         # A run exists once its invite file is written. The start may have failed before that.

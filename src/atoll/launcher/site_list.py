@@ -47,10 +47,8 @@ def send_site_list(known: KnownRun, watcher: Watcher, starts_sites: bool) -> Non
 
 def revoke_removed_sites(known: KnownRun, folder: RunFolder, invite: Invite) -> None:
     """Revoke the invites of removed sites, and tell the syncer that they won't come back."""
-    # Each site's invite is at LEARNERS_FOLDER/NAME/run.invite.
-    learners_folder = folder.own_invite("*").parents[1]
-    for path in learners_folder.glob("*/run.invite"):
-        name = path.parent.name
+    for name in folder.invited_sites:
+        path = folder.own_invite(name)
         if name not in known.parts:
             with suppress(RefusedHereError):  # it may never have joined
                 ask_to_revoke(invite, name, read_invite(path).pass_.issued_ms)

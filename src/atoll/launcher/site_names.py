@@ -20,8 +20,9 @@ import tomllib
 from collections.abc import Collection, Sequence
 from itertools import count
 
+from atoll.launcher.config.launch_record import PartAt
 from atoll.launcher.config.sites import SYNCER
-from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.placement import PlaceSurvey
 
 
 def names_for(survey: PlaceSurvey, sites: Sequence[tuple[str, str]]) -> list[str]:

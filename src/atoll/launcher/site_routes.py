@@ -19,7 +19,7 @@ from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part
 from atoll.launcher.part_access import with_relay
 from atoll.launcher.places import Places, naming_errors
-from atoll.launcher.relay import end_relay, saved_relay, set_relay, start_relay
+from atoll.launcher.relay import end_relay, set_relay, start_relay
 from atoll.launcher.request import LaunchRequest
 
 
@@ -52,7 +52,7 @@ class SiteRoutes:
         Otherwise their sites would look changed, and be restarted. If the syncer has moved, the
         relay is ended, because the sites may be able to reach its new place.
         """
-        relay = saved_relay(self._folder)
+        relay = self._folder.record.relay
         if relay is None:
             return
         parts = self._known.parts

@@ -92,7 +92,7 @@ def _place_of_log(survey: PlaceSurvey, named: list[str]) -> str | None:
         return None
     if previous in named:
         return previous
-    if not (folder.syncer_ran_flag.exists() or previous in survey.answered):
+    if not (folder.record.has_run or previous in survey.answered):
         return None  # the syncer has never answered, and its machine is gone
     # The user may have named the same machine with a new address.
     new_addresses = (place for place in named if survey.has_moved(SYNCER, previous, place))
@@ -175,7 +175,7 @@ def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
     still lists the syncer among the things that it has started there.
     """
     folder = engine.folder
-    if not folder.syncer_ran_flag.exists():
+    if not folder.record.has_run:
         return False
     if engine.on == HERE:
         return not _has_local_log(folder)

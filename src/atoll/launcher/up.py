@@ -32,8 +32,7 @@ from atoll.common.syncer_client import (
 )
 from atoll.common.watcher import Poll, Watcher, dashboard_address
 from atoll.core.reasons import ENDED
-from atoll.core.wording import enumerated
-from atoll.deleting import delete_file
+from atoll.core.wording import enumerated, printable
 from atoll.launcher.actions import Action, Fail, Observation, PartAction, Show
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_folder import RUNS
@@ -41,7 +40,7 @@ from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import LaunchCore
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import Engine
-from atoll.launcher.engines.calls import EngineError, printable
+from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.gpus import describe_gpus
 from atoll.launcher.engines.here import Here
 from atoll.launcher.known_run import KnownRun
@@ -253,7 +252,7 @@ class Launch:
             self.progress.last_lines[SYNCER] = f"has received {share_sent:.0%} of {model.name}"
             yield self.progress
         self.progress.last_lines.clear()
-        delete_file(self.folder.earlier_model)
+        self.folder.update(earlier_model="")
 
     def _restart(self, part: Part) -> None:
         """Start a part. If its place already has a part of that name, stop that first."""
@@ -285,7 +284,7 @@ class Launch:
                 f"syncer ({engine.on}): another run's syncer answers at its port, "
                 f"{syncer.port}: end that run{other_fix}"
             ) from error
-        self.folder.syncer_ran_flag.touch()  # tells later commands that the run may have a model
+        self.folder.update(has_run=True)
         self.dashboard = "" if self.known.has_ended else dashboard_address(invite)
         if self.dashboard:
             # With TLS the address contains a credential, which mustn't end up in a log.

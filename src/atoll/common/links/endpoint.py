@@ -16,7 +16,7 @@ import logging
 import ssl
 import threading
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote
@@ -124,7 +124,8 @@ def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
         raise LinkBrokenError(
             f"no run has started in {address}: start its syncer, or check the name"
         )
-    return invite_in(body, Path(place))
+    # Every site can write to the bucket, so its invite mustn't lead anywhere else.
+    return replace(invite_in(body, Path(place)), addresses=(), store=address.rstrip("/"))
 
 
 def endpoint_of(invite: Invite) -> Endpoint:

@@ -10,10 +10,13 @@ that a trainer announces, such as for evaluation, and that a larger batch may us
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
+
+Number = Annotated[float, msgspec.Meta(ge=-1e15, le=1e15)]
+"""An account may come from any machine, and a larger time would have no date."""
 
 
 class SiteAccount(msgspec.Struct, frozen=True):
@@ -21,10 +24,10 @@ class SiteAccount(msgspec.Struct, frozen=True):
     length, and `work_per_s` is the site's speed.
     """
 
-    work: float = 0.0
-    work_per_s: float = 0.0
-    cost: float = 0.0
-    price_per_hour: float = 0.0
+    work: Number = 0.0
+    work_per_s: Number = 0.0
+    cost: Number = 0.0
+    price_per_hour: Number = 0.0
 
 
 class Account(msgspec.Struct, frozen=True):
@@ -33,10 +36,10 @@ class Account(msgspec.Struct, frozen=True):
     Times are in seconds since 1970.
     """
 
-    at: float = 0.0
-    training_since: float | None = None
-    cost: float = 0.0
-    price_per_hour: float = 0.0
+    at: Number = 0.0
+    training_since: Number | None = None
+    cost: Number = 0.0
+    price_per_hour: Number = 0.0
     sites: dict[str, SiteAccount] = {}
 
     @property

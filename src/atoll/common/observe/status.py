@@ -10,11 +10,12 @@ while no syncer runs.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from typing import Any, TypedDict, cast
+from collections.abc import Collection, Mapping
+from typing import Any, TypedDict, cast, get_type_hints
 
 import msgspec
 
+from atoll.common.observe.account import account_in
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
 from atoll.core import problems
@@ -22,9 +23,36 @@ from atoll.core.explain import Audience, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import Outcome
 from atoll.core.syncer.status import CoreStatus
+from atoll.core.wording import printable
 from atoll.core.workload.tolerance import ENOUGH
 
 UNKNOWN_SHARE = "an unknown share of the run's training"
+EARLY_KEYS = frozenset(
+    [
+        "run",
+        "version",
+        "epoch",
+        "phase",
+        "waiting",
+        "trouble",
+        "degraded",
+        "remark",
+        "connections",
+        "uploads",
+        "counts",
+        "entry",
+        "notes",
+        "times",
+        "cost",
+        "price_per_hour",
+        "account",
+        "health",
+    ]
+)
+"""The keys that a status has before the run has a model. Later it has all, except these:"""
+OPTIONAL_KEYS = frozenset({"events", "waiting_problem"})
+LARGEST = 10**15
+"""Larger numbers are shown as this one. As a time, it still has a date."""
 
 
 class HealthStatus(TypedDict, total=False):
@@ -216,7 +244,57 @@ def save_status(blobs: Blobs, status: Status) -> None:
 def load_status(blobs: Blobs) -> Status:
     """The last saved status; empty if there is none, or it can't be read."""
     try:
-        body = documents.load(blobs, documents.STATUS)
-        return cast(Status, msgspec.json.decode(body, type=dict))
-    except msgspec.DecodeError:
+        return checked_status(msgspec.json.decode(documents.load(blobs, documents.STATUS)))
+    except (ValueError, RecursionError):
         return {}
+
+
+def checked_status(document: object) -> Status:
+    """Check a status that has come from another machine, so that it is safe to show. Raises
+    ValueError unless it has the keys and the types that a syncer gives it.
+    """
+    try:
+        status: Status = msgspec.convert(_plain(document), _ResolvedStatus)
+    except RecursionError:
+        raise ValueError("its status is nested too deeply") from None
+    is_early = status.get("phase") == "starting" and status.keys() <= EARLY_KEYS | OPTIONAL_KEYS
+    needed = EARLY_KEYS if is_early else Status.__annotations__.keys() - OPTIONAL_KEYS
+    tables: list[tuple[Mapping[str, Any], Collection[str]]] = [
+        (status, needed),
+        (status.get("health", {}), HealthStatus.__annotations__),
+        *((each, LearnerStatus.__annotations__) for each in status.get("learners", {}).values()),
+    ]
+    for table, keys in tables:
+        if missing := {*keys} - table.keys():
+            raise ValueError(f"its status lacks {min(missing)}")
+    counts = status["counts"], status.get("tally", {"merges": 0})
+    msgspec.convert(counts, tuple[_Counts, _Tally])
+    account_in(status)
+    return status
+
+
+# msgspec can't resolve the annotations that a typed dictionary inherits from another module.
+_ResolvedStatus = cast(Any, TypedDict)("_ResolvedStatus", get_type_hints(Status), total=False)
+
+
+class _Counts(msgspec.Struct):
+    bytes_in: int
+    bytes_out: int
+
+
+class _Tally(msgspec.Struct):
+    merges: int
+
+
+def _plain(value: Any) -> Any:
+    """A JSON value without control codes, and without numbers that overflow when they are shown."""
+    match value:
+        case str():
+            return printable(value)
+        case dict():
+            return {printable(key): _plain(each) for key, each in value.items()}
+        case list():
+            return [_plain(each) for each in value]
+        case float() | int() if abs(value) > LARGEST:
+            return type(value)(LARGEST if value > 0 else -LARGEST)
+    return value

@@ -13,6 +13,7 @@ A `repr` never shows a secret or a seal. Seals are compared in constant time.
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import re
 import secrets
@@ -20,8 +21,12 @@ import time
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
 
 from atoll.common.protocol import AccessError
+
+if TYPE_CHECKING:  # a trainer's process imports this module, and may have an old cryptography
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 SECRET_BYTES = 32
 MASK = "********"
@@ -87,7 +92,40 @@ def new_secret() -> Secret:
 
 def run_id(secret: Secret) -> str:
     """An ID that distinguishes runs with the same name. It reveals nothing about the secret."""
-    return _hmac(secret.reveal(), "atoll run")[:16]
+    return run_id_of_key(public_key(secret))
+
+
+def run_id_of_key(key: bytes) -> str:
+    """An ID names a public key, so whoever knows a run's ID can check the run's signatures."""
+    return hashlib.sha256(key).hexdigest()[:16]
+
+
+def public_key(secret: Secret) -> bytes:
+    """The key that checks what `sign` has signed with this secret."""
+    return _signing_key(secret).public_key().public_bytes_raw()
+
+
+def sign(secret: Secret, text: bytes) -> bytes:
+    """A signature that can be checked without the secret."""
+    return _signing_key(secret).sign(text)
+
+
+def is_signed(key: bytes, text: bytes, signature: bytes) -> bool:
+    """Whether the holder of the secret with this public key has signed the text."""
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+    try:
+        Ed25519PublicKey.from_public_bytes(key).verify(signature, text)
+    except (InvalidSignature, ValueError):
+        return False
+    return True
+
+
+def _signing_key(secret: Secret) -> Ed25519PrivateKey:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(_hmac(secret.reveal(), "atoll key")))
 
 
 def checksum_key(secret: Secret) -> str:

@@ -53,9 +53,10 @@ def invite_at(path: Path) -> Invite:
     If the folder contains the run's secret, the invite gets an operator's rights.
     """
     try:
-        invite, secret = find_invite(path), RunFolder(path).secret
-        if secret.exists():
-            invite = invite.with_pass(read_secret(secret), ANYBODY, Role.OPERATOR)
+        folder = RunFolder(path)
+        invite = folder.checked_invite() if folder.is_launched else find_invite(path)
+        if folder.secret.exists():
+            invite = invite.with_pass(read_secret(folder.secret), ANYBODY, Role.OPERATOR)
         return invite
     except (AccessError, LinkError) as error:
         raise SettingsError(str(error)) from error

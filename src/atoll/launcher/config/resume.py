@@ -36,6 +36,11 @@ def check_version(folder: RunFolder) -> None:
     """
     if not folder.invite.exists():
         return
+    if (folder.root / "up" / "places.json").exists():
+        raise SettingsError(
+            f"the run in {folder.root} was started by Atoll 0.7 or earlier: end it with that "
+            "version's `atoll down`. `atoll up --continue` then goes on from its model"
+        )
     invite = invite_at(folder.invite)
     if not invite.store:
         check_first_entry(blobs_of(folder.state, invite.run))

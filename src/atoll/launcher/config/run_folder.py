@@ -11,7 +11,8 @@
     learners/NAME/  a learner's metrics.jsonl, its copy of the model, and perhaps its own invite
     logs/           the output of the processes
     report.json     the final report of a demo
-    up/             the launcher's records, and the files of parts that run on this machine
+    up/launch.json  all that `atoll up` remembers (`launch_record.py`)
+    up/here/        the files of the parts that run on this machine
 
 A *part* is the syncer or a site, as started by the launcher. `atoll up` puts the run folder in
 `.atoll/runs/NAME`, where no trainer writes.
@@ -29,14 +30,16 @@ A run's folder goes through these calls:
 from __future__ import annotations
 
 import fcntl
-import hashlib
-import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
+from typing import Any
+
+import msgspec
 
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.addresses import Address
@@ -49,7 +52,7 @@ from atoll.common.protocol.invite import (
     text_of,
     write_invite,
 )
-from atoll.common.protocol.passes import Secret, new_secret, presented
+from atoll.common.protocol.passes import Secret, new_secret, presented, public_key, sign
 from atoll.common.protocol.private import replace_private, write_private
 from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.common.store.disk import write_whole
@@ -59,12 +62,17 @@ from atoll.common.store.log.reader import blobs_of, check_first_entry, has_begun
 from atoll.common.store.places import address_of, store_at
 from atoll.core.settings import SettingsError
 from atoll.deleting import IN_RUN_FOLDER, TIED_TO_RUN_ID, delete_file, delete_if_empty, delete_own
+from atoll.launcher.config.allowlist import Allowlist
+from atoll.launcher.config.launch_record import LaunchRecord, Rescue
 from atoll.launcher.config.run_file import write_resolved
+from atoll.launcher.config.sites import is_site_name
 from atoll.launcher.config.ssh_command import PlaceText
 from atoll.syncer.settings import SyncerSettings
 
 RUNS = Path(".atoll", "runs")
 """Where `atoll up` puts run folders, relative to the working folder."""
+_updating = threading.Lock()
+"""For the threads of one command. Between commands, there is `RunFolder.locked`."""
 
 
 class FolderBusyError(ValueError):
@@ -76,8 +84,8 @@ class RunFolder:
     """The paths in a run folder, which may not exist yet."""
 
     root: Path
-    ssh_options: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False)
-    """The SSH options of the current command, by login. They override the saved ones."""
+    typed: Allowlist = field(default_factory=Allowlist, compare=False)
+    """What the user has typed in the current command."""
 
     # ------------------------------------------------------------ paths of settings and keys
 
@@ -116,43 +124,47 @@ class RunFolder:
         """The SSH key with which sites reach the syncer."""
         return self.root / "keys" / "tunnel"
 
-    # ------------------------------------------------------------ paths of the launcher's records
+    # ------------------------------------------------------------ the launch record
 
     @property
-    def places_file(self) -> Path:
-        """The file that records where `atoll up` has started the syncer and each site."""
-        return self.root / "up" / "places.json"
+    def record_file(self) -> Path:
+        """The file of the launch record."""
+        return self.root / "up" / "launch.json"
 
     @property
-    def left_off_file(self) -> Path:
-        """The file that records the machines of parts that are no longer in the run."""
-        return self.root / "up" / "left-off.json"
+    def record(self) -> LaunchRecord:
+        """Read the launch record. It is empty for a run that `atoll up` hasn't started."""
+        try:
+            return msgspec.json.decode(self.record_file.read_bytes(), type=LaunchRecord)
+        except (FileNotFoundError, NotADirectoryError):
+            return LaunchRecord()
+        except msgspec.DecodeError as error:
+            raise SettingsError(
+                f"{self.record_file} is damaged ({error}): move {self.root} away, and name the "
+                "run's machines with --site"
+            ) from error
+
+    def save_record(self, record: LaunchRecord) -> None:
+        """Replace the launch record atomically."""
+        self.record_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(self.record_file, msgspec.json.encode(record, order="sorted").decode())
+
+    def update(self, **changes: Any) -> LaunchRecord:
+        """Change some fields of the launch record, and return it."""
+        return self.update_by(lambda record: msgspec.structs.replace(record, **changes))
+
+    def update_by(self, change: Callable[[LaunchRecord], LaunchRecord]) -> LaunchRecord:
+        """Like `update`, for a change that depends on the record."""
+        with _updating:
+            before = self.record
+            if (after := change(before)) != before:
+                self.save_record(after)
+        return after
 
     @property
-    def revision_file(self) -> Path:
-        """The file that counts the run's `atoll up` commands, on any machine (`run_copy.py`)."""
-        return self.root / "up" / "revision"
-
-    @property
-    def revision(self) -> int:
-        """The number in `revision_file`; 0 if there is none."""
-        return int(self.revision_file.read_text()) if self.revision_file.exists() else 0
-
-    @property
-    def unconfirmed_file(self) -> Path:
-        """The file with the places that only another machine has named (`catch_up.py`)."""
-        return self.root / "up" / "unconfirmed.json"
-
-    @property
-    def unconfirmed_places(self) -> set[str]:
-        """The places in `unconfirmed_file`, which mustn't be contacted."""
-        path = self.unconfirmed_file
-        return set(json.loads(path.read_bytes())) if path.exists() else set()
-
-    @property
-    def relay(self) -> Path:
-        """The file that says which sites reach the syncer through this machine."""
-        return self.root / "up" / "relay.json"
+    def is_launched(self) -> bool:
+        """Whether `atoll up` has started this run, and not the user by hand."""
+        return bool(self.record.parts)
 
     @property
     def relay_lock(self) -> Path:
@@ -160,63 +172,38 @@ class RunFolder:
         return self.root / "up" / "relay.lock"
 
     @property
-    def syncer_ran_flag(self) -> Path:
-        """A file that exists once `atoll up` has seen the syncer answer."""
-        return self.root / "up" / "has-run"
-
-    @property
-    def experiment(self) -> Path:
-        """The file that says which commands, code and configs `atoll up` has started."""
-        return self.root / "up" / "experiment.json"
-
-    @property
     def claims(self) -> Path:
         """The folder in which the sites on this machine record which paths they write to."""
         return self.root / "up" / "claims"
 
-    @property
-    def chosen_folders(self) -> Path:
-        """Where `atoll up` records the parts that have a custom `folder` on their machine."""
-        return self.root / "up" / "folders"
+    # ------------------------------------------------------------ what may be contacted
+
+    def with_typed(self, typed: Allowlist) -> RunFolder:
+        """This folder, for a command in which the user has also typed this."""
+        return replace(self, typed=self.typed | typed)
 
     @property
-    def earlier_model(self) -> Path:
-        """A file with the path of the model that this run continues, until the syncer has it."""
-        return self.root / "up" / "earlier-model"
+    def allowlist(self) -> Allowlist:
+        """All that the user has typed for this run, now or earlier."""
+        return self.record.typed | self.typed
 
     @property
-    def earlier_account(self) -> Path:
-        """The file with the run's progress and costs from before its log was lost."""
-        return self.root / "up" / "earlier-account.json"
+    def untyped_places(self) -> list[str]:
+        """The places of the run's parts that only a machine has named."""
+        allowlist, places = self.allowlist, dict.fromkeys(place for _, place in self.record.parts)
+        return [place for place in places if not allowlist.allows("place", place)]
 
-    @property
-    def fetched_flag(self) -> Path:
-        """A file that exists once `atoll down` has fetched the model, so the syncer may be gone."""
-        return self.root / "up" / "was-fetched"
-
-    # ------------------------------------------------------------ the user's SSH options
-
-    def ssh_options_for(self, login: str) -> Sequence[str]:
-        """The options that the user has given for a login such as "me@box:22", now or earlier."""
-        return self.all_ssh_options().get(login, ())
+    def checked_invite(self) -> Invite:
+        """The run's invite, to connect with. Only a launched run's may come from a machine."""
+        invite = read_invite(self.invite)
+        return self.allowlist.checked(invite) if self.is_launched else invite
 
     def clearing_command(self, run: str, place: str) -> str:
         """The command that removes what is left of a run at a place. It has the place's SSH
         options, because this folder may be gone by then.
         """
-        options = tuple(self.ssh_options_for(place.removeprefix("ssh://")))
+        options = self.allowlist.ssh_options.get(place.removeprefix("ssh://"), ())
         return f"atoll down {run} --site {quote(PlaceText(place, options).without_args)} --discard"
-
-    def all_ssh_options(self) -> dict[str, Sequence[str]]:
-        """The saved and the current SSH options, by login."""
-        path = self.root / "up" / "ssh-options.json"
-        saved = json.loads(path.read_bytes()) if path.exists() else {}
-        return {**saved, **self.ssh_options}
-
-    def save_ssh_options(self) -> None:
-        """Keep the current SSH options for later commands. They never leave this machine."""
-        if self.ssh_options:
-            write_whole(self.root / "up" / "ssh-options.json", json.dumps(self.all_ssh_options()))
 
     # ------------------------------------------------------------ paths of state, tapes and logs
 
@@ -255,6 +242,20 @@ class RunFolder:
         """A file that exists while `atoll up` must not invite a site again."""
         return self.of_learner(learner) / "revoked"
 
+    @property
+    def invited_sites(self) -> list[str]:
+        """The sites that have an `own_invite`."""
+        return self._sites_with(INVITE)
+
+    @property
+    def revoked_sites(self) -> list[str]:
+        """The sites that are `revoked`."""
+        return self._sites_with("revoked")
+
+    def _sites_with(self, file_name: str) -> list[str]:
+        names = (path.parent.name for path in self.root.glob(f"learners/*/{file_name}"))
+        return sorted(filter(is_site_name, names))
+
     def log(self, name: str) -> Path:
         """The log file for a process's output."""
         return self.root / "logs" / f"{name}.log"
@@ -286,42 +287,25 @@ class RunFolder:
         return read_invite(self.invite).run_id if self.invite.exists() else ""
 
     @property
-    def earlier_ids(self) -> list[str]:
-        """The run's previous IDs, oldest first.
+    def run_ids(self) -> list[str]:
+        """All IDs that the run has had, the oldest first.
 
         A run gets a new ID whenever its log is lost, so that the old syncer can't take part in it.
         """
-        path = self.root / "up" / "earlier-ids"
-        return path.read_text(encoding="utf-8").split() if path.exists() else []
-
-    @property
-    def run_ids(self) -> list[str]:
-        """All IDs that the run has had, the oldest first."""
-        return [*self.earlier_ids, *filter(None, [self.run_id])]
-
-    @property
-    def proof(self) -> str:
-        """A value that only a holder of the run's secret can compute. A rescue reveals it, to show
-        other laptops that the new generation follows this one.
-        """
-        return hashlib.sha256(b"rescued " + self.secret.read_bytes()).hexdigest()
-
-    @property
-    def earlier_proofs(self) -> list[str]:
-        """The `proof` of each earlier generation."""
-        path = self.root / "up" / "earlier-proofs"
-        return path.read_text(encoding="utf-8").split() if path.exists() else []
+        return [*dict.fromkeys([*self.record.earlier_ids, *filter(None, [self.run_id])])]
 
     def reset_for_new_id(self) -> None:
         """Delete the run's keys and settings, so that `create_keys` can give the run a new ID.
 
-        The old ID is first added to `earlier_ids`. So if `run_id in earlier_ids`, this call was
+        The rescue is recorded first. So if `run_id in record.earlier_ids`, this call was
         interrupted and has to be repeated.
         """
-        if self.secret.exists():
-            proofs = dict.fromkeys([*self.earlier_proofs, self.proof])
-            write_whole(self.root / "up" / "earlier-proofs", "\n".join(proofs))
-        write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
+        record = self.record
+        if self.run_id not in ("", *record.earlier_ids):
+            old, new = self.own_secret(), new_secret()
+            rescues = (*record.rescues, Rescue(public_key(old), sign(old, public_key(new))))
+            self.update(rescues=rescues, next_secret=new.reveal())
+        self.update(has_run=False, was_fetched=False)
         delete_own(self.root, TIED_TO_RUN_ID)
         delete_file(self.invite)
 
@@ -330,7 +314,7 @@ class RunFolder:
     @property
     def store(self) -> str:
         """The run's location in a bucket or shared folder, such as s3://bucket/reef, if any."""
-        return read_invite(self.invite).store if self.invite.exists() else ""
+        return self.checked_invite().store if self.invite.exists() else ""
 
     @property
     def place(self) -> str:
@@ -375,7 +359,8 @@ class RunFolder:
         """
         hosts = list(dict.fromkeys(address.host for address in addresses))
         credentials = make_certificate(run, hosts) if has_tls else None
-        secret = new_secret()
+        record = self.record
+        secret = Secret(record.next_secret) if record.rescues else new_secret()
         pem = credentials.certificate_pem if credentials else ""
         invite = invite_to(run, addresses, pem, secret, store)
         if store:  # first, so that a refusal leaves nothing here

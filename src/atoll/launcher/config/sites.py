@@ -23,6 +23,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from atoll.common.store.places import checked_place
 from atoll.core.placeholders import placeholders_in
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_file import SYNCER_TABLES, parse, read_run_file, read_toml, read_with
@@ -39,8 +40,14 @@ TABLES = ("launch", SYNCER, "site")
 """The tables that this module reads. The others, such as [run] and [protocol], have the settings
 of the syncer program (`SYNCER_TABLES`). [syncer] isn't one of those: it only says where that runs.
 """
-is_site_name = re.compile(r"(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*").fullmatch
-"""Returns a match for up to 40 letters and digits, with single `-` or `_` between them."""
+_SITE_NAME = r"\A(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*\Z"
+SiteName = Annotated[str, Meta(pattern=_SITE_NAME)]
+"""Up to 40 letters and digits, with single `-` or `_` between them. So it can't be a path."""
+is_site_name = re.compile(_SITE_NAME).match
+_PLACE = r"\A(here|(ssh|slurm|k8s|ray|sky)://[^\s\x00-\x1f\x7f-\x9f]{0,4000})\Z"
+Place = Annotated[str, Meta(pattern=_PLACE)]
+"""One word without control codes. So it can be shown, and can't be an `ssh` command."""
+is_place = re.compile(_PLACE).match
 _GPUS = re.compile(r"([\w.-]+:)?[0-9]+")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -163,6 +170,11 @@ class SitesFile:
         """The places that the file names, each once."""
         return [*dict.fromkeys(table.on for table in (self.syncer, *self.sites) if table.on)]
 
+    @property
+    def store(self) -> str:
+        """The run's location in a bucket or shared folder; empty if it is on the syncer's disk."""
+        return store_of(self.name, self.launch.at)
+
     def syncer_settings(self, M: int = 0, **service: object) -> SyncerSettings:
         """Build the syncer's settings.
 
@@ -172,6 +184,11 @@ class SitesFile:
         protocol = {"M": M or len(self.sites), **self.settings.get("protocol", {})}
         services = {**service, **self.settings.get("service", {})}
         return parse({**self.settings, "protocol": protocol, "service": services})
+
+
+def store_of(run: str, at: str) -> str:
+    """The run's own folder in the bucket or shared folder `at`; empty if `at` is."""
+    return f"{checked_place(at)}/{run}" if at else ""
 
 
 def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:

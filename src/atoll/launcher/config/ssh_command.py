@@ -3,11 +3,12 @@
     ssh -p 40001 root@host -i key    the place ssh://root@host:40001, and the options -i key
 
 The options belong to the user's machine, so they are kept apart from the place, which the run's
-machines also see (`RunFolder.ssh_options_for`).
+machines also see (`Allowlist.ssh_options`).
 """
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from atoll.core.settings import SettingsError
 WITH_VALUE = ("-p", "-i", "-l", "-J", "-L")
 """`-L` is ignored: providers add it to forward a notebook's port."""
 IGNORED = ("-t", "-T")
+_LOGIN = re.compile(r"(?P<login>([\w.][\w.@-]*@)?\w[\w.-]*)(:(?P<port>[0-9]{1,5}))?")
 
 
 class PlaceText(NamedTuple):
@@ -67,6 +69,16 @@ def read_place(text: str) -> PlaceText:
     return PlaceText(_place_of(destination, values), _options_in(values), args)
 
 
+def login_arguments(login: str) -> list[str]:
+    """The arguments of `ssh` for [USER@]HOST[:PORT]. Raises SettingsError for any other text, which
+    `ssh` might take for an option, or hand to a shell.
+    """
+    found = _LOGIN.fullmatch(login)
+    if found is None:
+        raise SettingsError(f"{login!r}: write HOST, USER@HOST or USER@HOST:PORT")
+    return [*(["-p", found["port"]] if found["port"] else []), found["login"]]
+
+
 def _place_of(destination: str, values: dict[str, str]) -> str:
     user, _, host = destination.removeprefix("ssh://").rpartition("@")
     user = values.get("-l", user)
@@ -79,6 +91,8 @@ def _options_in(values: dict[str, str]) -> tuple[str, ...]:
     if "-i" in values:
         options += ["-i", str(Path(values["-i"]).expanduser().absolute())]
     if "-J" in values:
+        for jump_host in values["-J"].split(","):
+            login_arguments(jump_host.removeprefix("ssh://"))
         options += ["-J", values["-J"]]
     return tuple(options)
 

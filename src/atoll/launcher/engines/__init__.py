@@ -27,8 +27,9 @@ from typing import ClassVar
 
 from atoll.common.protocol.addresses import Address
 from atoll.core.settings import SettingsError
-from atoll.launcher.config.run_copy import RunCopy
+from atoll.launcher.config.allowlist import site_options_for, syncer_place_beside
 from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import is_place
 from atoll.launcher.engines.answers import Leftover, checked_states, syncer_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.part_files import PartFiles
@@ -86,7 +87,7 @@ class Engine(ABC):
         """The place without its kind, such as "me@box"."""
         self.num_machines = 1
         """How many machines the place names: 2 for "ssh://me@a,me@b"."""
-        self.syncer_on = on
+        self.syncer_on = syncer_place_beside(on)
         """Where to run a syncer that accompanies a site here. For Slurm, that is the login node."""
 
     @property
@@ -122,9 +123,6 @@ class Engine(ABC):
 
     def states(self) -> dict[str, PartState]:
         """The state of each part here whose run has this name, even if it is only prepared."""
-        # Every command begins with this call, and leaves a place alone if it fails.
-        if self.on in self.folder.unconfirmed_places:
-            raise EngineError(f"it isn't contacted unless you add --site {self.on}")
         return checked_states(self.fetch_raw_states())
 
     @abstractmethod
@@ -153,8 +151,8 @@ class Engine(ABC):
     def leave_run_copy(self, name: str, raw: bytes) -> None:  # noqa: B027  # it needs a shell
         """Put a copy of the run's folder (`config/run_copy.py`) into a prepared part's folder."""
 
-    def read_run_copies(self) -> dict[str, RunCopy]:
-        """The copies that `leave_run_copy` has left here, by the part's name."""
+    def read_run_copies(self) -> dict[str, bytes]:
+        """The copies that `leave_run_copy` has left here, by the part's name, still unchecked."""
         return {}
 
     def locked(self) -> AbstractContextManager[None]:
@@ -231,8 +229,7 @@ def kind_of(on: str) -> str:
     kind, separator, _ = on.partition("://")
     if not separator and kind not in ENGINES:
         raise SettingsError(f"{on!r} isn't a place: for a machine with SSH, write ssh://{on}")
-    needs_separator = kind != "here"
-    if kind not in ENGINES or bool(separator) != needs_separator:
+    if not is_place(on):
         raise SettingsError(
             f"{on!r} isn't a place: write here, ssh://me@box, slurm://me@login/PARTITION, "
             "k8s://CONTEXT/NAMESPACE, ray://HEAD or sky://CLOUD/REGION"
@@ -240,12 +237,21 @@ def kind_of(on: str) -> str:
     return kind
 
 
-def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
-    """Create the engine for a place, without contacting the place. Raises SettingsError."""
+def engine_class(on: str) -> type[Engine]:
+    """The class of a place's engine. Raises SettingsError."""
     kind = kind_of(on)
-    module = importlib.import_module(f"{__name__}.{kind}")
-    engine: Engine = getattr(module, ENGINES[kind])(on, run, folder)
+    engine: type[Engine] = getattr(importlib.import_module(f"{__name__}.{kind}"), ENGINES[kind])
     return engine
+
+
+def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
+    """Create the engine for a place, without contacting the place yet.
+
+    Raises EngineError unless the user has typed the place, and SettingsError for a typo.
+    """
+    if not folder.allowlist.allows("place", on):
+        raise EngineError(f"{on} isn't contacted unless you add {site_options_for([on])}")
+    return engine_class(on)(on, run, folder)
 
 
 def label_of(text: str, longest: int = 63) -> str:

@@ -7,7 +7,7 @@ EngineError.
 No answer can make this machine act outside the run. The name of a *part* (the syncer or a site)
 must be a valid site name, a listed file must be below its folder, and a syncer is only started at
 the place from which it was read. The places and the store that a syncer names are only claims,
-which the user has to confirm (`found_run.py`).
+until the user types them (`config/allowlist.py`).
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ import msgspec
 
 from atoll.common.protocol import AccessError
 from atoll.common.protocol.invite import INVITE, Invite, invite_in
-from atoll.common.protocol.passes import ANYBODY, Role, Secret
+from atoll.common.protocol.passes import ANYBODY, Role, Secret, run_id
+from atoll.core.wording import printable
 from atoll.launcher.config.sites import SYNCER, is_site_name
-from atoll.launcher.engines.calls import EngineError, printable
+from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import Part, PartState, part_in
 
+MAX_PARTS = 256
+"""The most copies of a run's records that are read from one machine."""
 _RUN_ID = re.compile(r"[0-9a-f]{16}")
 _STAMP = re.compile(rf"({_RUN_ID.pattern})?-[0-9a-f]*")
 """A `Part.stamp`: the run's ID, and a hash of the configuration with which a part was started."""
@@ -67,6 +70,13 @@ def folders_in(text: str) -> dict[str, PartState]:
         name, stamp, exit_code_or_running, state_json = fields[start : start + 4]
         found[name] = PartState.of_folder(stamp, exit_code_or_running, state_json)
     return found
+
+
+def copies_in(text: str) -> dict[str, bytes]:
+    """Parse the output of `print_run_copies` in `folders.sh`. `copy_in` checks each copy."""
+    fields = text.split("\0")[: 2 * MAX_PARTS]
+    pairs = zip(fields[::2], fields[1::2], strict=False)
+    return {name: copy.encode() for name, copy in pairs if is_site_name(name)}
 
 
 def checked_states(states: Mapping[str, PartState]) -> dict[str, PartState]:
@@ -136,11 +146,11 @@ def syncer_in(raw: bytes, run: str) -> Part:
     try:
         part = part_in(raw)
         invite = operators_invite(part)
+        ids = {part.run_id, invite.run_id, run_id(Secret(part.files["keys/secret"]))}
     except (ValueError, KeyError, RecursionError, msgspec.MsgspecError, AccessError) as error:
         raise _bad_answer("a syncer's part.json", type(error).__name__) from None  # it has secrets
     is_ours = (part.run, invite.run, part.name) == (run, run, SYNCER)
-    has_valid_id = _RUN_ID.fullmatch(part.run_id) and invite.run_id == part.run_id
-    if not (is_ours and has_valid_id and 0 <= part.port < 2**16):
+    if not (is_ours and len(ids) == 1 and 0 <= part.port < 2**16):
         raise _bad_answer(f"the syncer of run {run!r}", (part.run, part.name))
     return part
 

@@ -6,15 +6,21 @@ so that an error is always safe to print.
 
 from __future__ import annotations
 
-import re
+import os
+import selectors
 import shutil
 import subprocess
+import time
 from collections.abc import Sequence
+from tempfile import TemporaryFile
+from typing import IO
+
+from atoll.core.wording import printable
 
 CALL_S = 120.0
 """The time limit of a call that neither copies nor sets up anything."""
-_CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff]")
-"""Matches escape sequences, control characters except tabs and line breaks, and surrogates."""
+MAX_ANSWER_BYTES = 1 << 28
+"""The most that a machine may answer: a long log, or a listing of some millions of files."""
 
 
 class EngineError(ValueError):
@@ -67,11 +73,6 @@ class SeveralErrors(EngineError):
         self.table = [f"{error.who:<{width}}  {' '.join(error.why.split())}" for error in errors]
 
 
-def printable(text: str) -> str:
-    """Remove the codes with which text from another machine could control the terminal."""
-    return _CONTROL.sub("", text)
-
-
 def call(
     command: Sequence[str], stdin: bytes = b"", limit_s: float | None = CALL_S
 ) -> subprocess.CompletedProcess[str]:
@@ -81,14 +82,39 @@ def call(
     """
     if shutil.which(command[0]) is None:
         raise EngineError(f"this machine has no `{command[0]}`: install it, or add it to PATH")
-    try:
-        done = subprocess.run(
-            command, input=stdin, capture_output=True, timeout=limit_s, check=False
-        )
-    except subprocess.TimeoutExpired:
-        raise EngineError(f"`{command[0]}` hasn't answered in {limit_s:g} s: try again") from None
-    out, errors = (raw.decode(errors="replace") for raw in (done.stdout, done.stderr))
-    return subprocess.CompletedProcess(command, done.returncode, out, errors)
+    with TemporaryFile() as input_file:
+        input_file.write(stdin)
+        input_file.seek(0)
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=input_file, stdout=pipe, stderr=pipe) as process:
+            assert process.stdout is not None
+            assert process.stderr is not None
+            try:
+                out, errors = _read_all([process.stdout, process.stderr], command[0], limit_s)
+                process.wait()
+            finally:
+                process.kill()
+    return subprocess.CompletedProcess(command, process.returncode, out, errors)
+
+
+def _read_all(pipes: Sequence[IO[bytes]], program: str, limit_s: float | None) -> list[str]:
+    """Read pipes to their ends. `subprocess.run` would let a machine fill the user's memory."""
+    texts, began_s = [bytearray() for _ in pipes], time.monotonic()
+    with selectors.DefaultSelector() as selector:
+        for pipe, text in zip(pipes, texts, strict=True):
+            selector.register(pipe, selectors.EVENT_READ, text)
+        while selector.get_map():
+            left_s = None if limit_s is None else began_s + limit_s - time.monotonic()
+            if left_s is not None and left_s <= 0:
+                raise EngineError(f"`{program}` hasn't answered in {limit_s:g} s: try again")
+            for key, _ in selector.select(left_s):
+                chunk = os.read(key.fd, 1 << 20)
+                key.data.extend(chunk)
+                if not chunk:
+                    selector.unregister(key.fileobj)
+            if sum(map(len, texts)) > MAX_ANSWER_BYTES:
+                raise EngineError(f"its answer has more than {MAX_ANSWER_BYTES >> 20} MiB")
+    return [text.decode(errors="replace") for text in texts]
 
 
 def last_line(text: str) -> str:

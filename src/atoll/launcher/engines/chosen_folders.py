@@ -12,7 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from atoll.common.store.disk import write_whole
+from msgspec.structs import replace
+
+from atoll.launcher.config.launch_record import LaunchRecord
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.scripts import function_call
 
@@ -23,18 +25,20 @@ class ChosenFolders:
     def __init__(self, login: str, run_name: str, run_folder: RunFolder) -> None:
         self._run_name = run_name
         self._run_folder = run_folder
-        self._records = run_folder.chosen_folders / f"at-{login}"
-        """A local folder. For each part with a choice, the file PART.folder has the chosen path."""
+        self._login = login
 
     def record(self, part_name: str, chosen: str) -> None:
         """Remember that the part's files belong inside the folder `chosen`."""
-        self._records.mkdir(parents=True, exist_ok=True)
-        write_whole(self._records / f"{part_name}.folder", chosen)
 
-    def recorded(self) -> list[str]:
-        """The chosen folders of all parts on this machine, in a fixed order."""
-        records = sorted(self._records.glob("*.folder"))
-        return [record.read_text(encoding="utf-8") for record in records]
+        def with_choice(record: LaunchRecord) -> LaunchRecord:
+            here = record.chosen_folders.get(self._login, {}) | {part_name: chosen}
+            return replace(record, chosen_folders=record.chosen_folders | {self._login: here})
+
+        self._run_folder.update_by(with_choice)
+
+    def recorded(self) -> dict[str, str]:
+        """The chosen folders of all parts on this machine, by the part's name, in a fixed order."""
+        return self._run_folder.record.chosen_folders.get(self._login, {})
 
     def candidates(self, part_name: str, chosen: str) -> list[str]:
         """The part's own folder inside `chosen`, and a fallback in case another run has it."""
@@ -44,9 +48,8 @@ class ChosenFolders:
 
     def code_to_restore_links(self) -> Iterator[str]:
         """For each recorded part, Bash code that restores its link if it is missing."""
-        for record in self._records.glob("*.folder"):
-            part_name = record.stem
-            candidates = self.candidates(part_name, record.read_text(encoding="utf-8"))
+        for part_name, chosen in self.recorded().items():
+            candidates = self.candidates(part_name, chosen)
             pattern = stamp_pattern(self._run_folder.run_ids)
             yield function_call("folders.sh", "restore_link", part_name, pattern, *candidates)
 

@@ -13,7 +13,8 @@ from shlex import join
 from tempfile import NamedTemporaryFile
 from typing import NamedTuple
 
-from atoll.launcher.engines.calls import call, printable
+from atoll.core.wording import printable
+from atoll.launcher.engines.calls import call
 from atoll.launcher.node.tunnel import SSH
 
 

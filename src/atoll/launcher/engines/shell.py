@@ -8,14 +8,13 @@ secret shows in `ps`, and it doesn't matter which login shell the user has.
 
 There are three ways to get the code's output:
 
-    `run`      as text, with a time limit
+    `run`      as text, with a time limit and a size limit
     `read`     as bytes, with a size limit
     `stream`   as a stream of bytes, without limits
 """
 
 from __future__ import annotations
 
-import re
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -24,9 +23,16 @@ from shlex import quote
 from tempfile import TemporaryFile
 from typing import IO
 
-from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.engines.calls import CALL_S, CommandError, EngineError, call, last_line
+from atoll.launcher.config.ssh_command import login_arguments
+from atoll.launcher.engines.calls import (
+    CALL_S,
+    MAX_ANSWER_BYTES,
+    CommandError,
+    EngineError,
+    call,
+    last_line,
+)
 from atoll.launcher.engines.chosen_folders import ChosenFolders
 from atoll.launcher.node.tunnel import BEAT_S, SSH
 from atoll.launcher.scripts import function_call, one_line
@@ -36,9 +42,7 @@ BEGIN = "--- atoll ---"
 """Printed before our code runs. Earlier output is from the user's login scripts, and is dropped."""
 SSH_FAILED = 255
 """The exit code of `ssh` if it can't log in."""
-MAX_LISTING_BYTES = 1 << 28
-"""The most output that `Shell.read` accepts: a listing of some millions of files."""
-_LOGIN = re.compile(r"(?P<login>([\w.][\w.@-]*@)?\w[\w.-]*)(:(?P<port>[0-9]{1,5}))?")
+MAX_LINE_BYTES = 1 << 16
 
 
 class Shell:
@@ -52,11 +56,7 @@ class Shell:
         self.ssh_args: list[str] = []
         """The destination, as arguments for `ssh`; empty for this machine."""
         if login:
-            found = _LOGIN.fullmatch(login)
-            if found is None:
-                raise SettingsError(f"{login!r}: write HOST, USER@HOST or USER@HOST:PORT")
-            port = ["-p", found["port"]] if found["port"] else []
-            self.ssh_args = [*folder.ssh_options_for(login), *port, found["login"]]
+            self.ssh_args = [*folder.allowlist.ssh_options.get(login, ()), *login_arguments(login)]
 
     def run(self, code: str, name: str = "", data: bytes = b"", is_slow: bool = False) -> str:
         """Run Bash code for the part `name`, with `data` as its input, and return its output.
@@ -72,7 +72,7 @@ class Shell:
     def read(self, code: str, name: str) -> bytes:
         """Run Bash code for the part `name`, and return its output as bytes."""
         with self.stream(code, name) as output:
-            text = output.read(MAX_LISTING_BYTES)
+            text = output.read(MAX_ANSWER_BYTES)
             if output.read(1):
                 raise EngineError("its list of files is too long: move some of them away")
         return text
@@ -88,11 +88,10 @@ class Shell:
                 self._command, stdin=stdin, stdout=subprocess.PIPE, stderr=errors
             ) as process:
                 assert process.stdout is not None
-                # Consume the output up to and including the line `BEGIN`.
-                has_begun = any(line == f"{BEGIN}\n".encode() for line in process.stdout)
+                has_begun = _skip_to_begin(process.stdout)
                 yield process.stdout
             errors.seek(0)
-            error_text = errors.read().decode(errors="replace")
+            error_text = errors.read(MAX_LINE_BYTES).decode(errors="replace")
         exit_code = process.returncode if has_begun else SSH_FAILED
         self._raise_if_failed(exit_code, output="", errors=error_text)
 
@@ -109,8 +108,8 @@ class Shell:
             assert process.stdout is not None
             with suppress(BrokenPipeError):
                 process.stdin.write(self._input(code, name="", data=b""))
-            has_begun = any(line == f"{BEGIN}\n".encode() for line in process.stdout)
-            first_line = process.stdout.readline() if has_begun else b""
+            has_begun = _skip_to_begin(process.stdout)
+            first_line = process.stdout.readline(MAX_LINE_BYTES) if has_begun else b""
             is_over, stdin = threading.Event(), process.stdin
 
             def beat() -> None:
@@ -135,7 +134,8 @@ class Shell:
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
         """Everything to send on standard input: our preamble, the code, a zero byte, the data."""
-        base = next(iter(self.chosen_folders.recorded()), "")  # in case the home is read-only
+        chosen = self.chosen_folders.recorded().values()
+        base = next(iter(chosen), "")  # in case the home is read-only
         select_part = function_call("folders.sh", "select_part", self._run_name, name, base)
         lines = [
             "echo",  # so that `BEGIN` starts a line, whatever the login scripts have printed
@@ -158,3 +158,8 @@ class Shell:
             raise EngineError(f"can't log in to {self.login} ({why}): {fix}")
         if exit_code:
             raise CommandError(output + errors, exit_code)
+
+
+def _skip_to_begin(output: IO[bytes]) -> bool:
+    """Read up to and including the line `BEGIN`. Returns whether there was one."""
+    return f"{BEGIN}\n".encode() in iter(lambda: output.readline(MAX_LINE_BYTES), b"")

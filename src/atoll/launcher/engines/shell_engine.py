@@ -16,14 +16,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from shlex import join
 
+from atoll.core.wording import printable
 from atoll.deleting import PACKAGES, REMOTE_NAMES
 from atoll.launcher.atoll_package import own_package
-from atoll.launcher.config.run_copy import RunCopy, copy_in
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
-from atoll.launcher.engines.answers import Leftover, host_keys_in, leftovers_in
-from atoll.launcher.engines.calls import EngineError, printable
+from atoll.launcher.engines.answers import Leftover, copies_in, host_keys_in, leftovers_in
+from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.chosen_folders import stamp_pattern
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.engines.shell import Shell
@@ -108,7 +108,8 @@ class ShellEngine(Engine):
         if not login or len(self._shells) > 1:  # the folder is local, or on several machines
             return ""
         scp_options = ["-P" if word == "-p" else word for word in options]
-        return join(["scp", "-r", *scp_options, f"{login}:{folder}", "."])
+        target = f"{self.run}-left-on-{login.rpartition('@')[2]}"  # not among the user's files
+        return join(["scp", "-r", *scp_options, f"{login}:{folder}", target])
 
     def logs(self, name: str, num_lines: int) -> str:
         code = function_call("folders.sh", "print_log", num_lines)
@@ -127,10 +128,8 @@ class ShellEngine(Engine):
     def leave_run_copy(self, name: str, raw: bytes) -> None:
         self._first_shell.run(function_call("folders.sh", "save_run_copy"), name, raw)
 
-    def read_run_copies(self) -> dict[str, RunCopy]:
-        fields = self._first_shell.run(function_call("folders.sh", "print_run_copies")).split("\0")
-        copies = zip(fields[::2], (copy_in(text.encode()) for text in fields[1::2]), strict=False)
-        return {name: copy for name, copy in copies if copy}
+    def read_run_copies(self) -> dict[str, bytes]:
+        return copies_in(self._first_shell.run(function_call("folders.sh", "print_run_copies")))
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -148,4 +147,6 @@ class ShellEngine(Engine):
         return printable(folders[0])
 
     def fetch_syncer_json(self) -> bytes | None:
+        if len(self._shells) > 1:  # `prepare` would run one machine's setup on the others
+            return None
         return self._first_shell.read(function_call("folders.sh", "print_part_json"), SYNCER)

@@ -20,11 +20,12 @@ from typing import Any
 from atoll.common.protocol.private import replace_private
 from atoll.common.protocol.site import TOLD_TO_STOP
 from atoll.core.settings import SettingsError
+from atoll.core.wording import printable
 from atoll.launcher import scripts
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines import Engine, label_of
 from atoll.launcher.engines.answers import Leftover
-from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line, printable
+from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.restarts import KEEPS_FAILING
 from atoll.launcher.node.start_files import files_to_start, script_of

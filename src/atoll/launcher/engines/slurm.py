@@ -16,7 +16,6 @@ import shlex
 from collections.abc import Sequence
 
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import HERE
 from atoll.launcher.engines.answers import folders_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.shell_engine import ShellEngine
@@ -42,8 +41,6 @@ class Slurm(ShellEngine):
         super().__init__(on, run, folder, [login])
         self._login_node = self._first_shell
         """Runs Bash code on the login node, or on this machine if `on` names no login node."""
-        # The syncer runs on the login node: a Slurm job has a time limit and no fixed address.
-        self.syncer_on = f"ssh://{login}" if login else HERE
 
     def _job_name(self, name: str) -> str:
         return f"atoll:{self.run}:{name}"

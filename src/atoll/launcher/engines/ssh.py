@@ -54,8 +54,6 @@ class Ssh(ShellEngine):
         # To `Shell`, an empty login means this machine. "?" makes it report an invalid login.
         super().__init__(on, run, folder, [login or "?" for login in logins])
         self.num_machines = len(logins)
-        self.syncer_on = f"ssh://{self._first_shell.login}"
-        """Where a syncer that accompanies this site runs: on its first machine."""
         self._key_comment = f"atoll:{run}"
         """Ends the run's line in `authorized_keys`, so that `remove` can find that line."""
 

@@ -21,8 +21,9 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from atoll.common.observe.account import Account
 from atoll.common.protocol.site import KEEPS_OFF_HUB, MISTAKE
-from atoll.launcher.config.sites import SYNCER, SiteTable
+from atoll.launcher.config.sites import SYNCER, Place, SiteTable
 from atoll.launcher.node.restarts import HEALTHY_S
 from atoll.launcher.node.state import NodeState, node_state_in
 
@@ -114,9 +115,11 @@ class Part(msgspec.Struct, frozen=True):
     """All settings of the run, as TOML."""
     files: dict[str, str] = {}
     """The contents of the invite and the keys, by their paths in the syncer's run folder."""
+    earlier_account: Account = Account()
+    """The time and cost so far, if the run continues an unfinished one."""
     public_key: str = ""
     """The public key with which sites may open tunnels to the syncer's machine."""
-    places: tuple[str, ...] = ()
+    places: tuple[Place, ...] = ()
     """The places of all sites, so that `atoll down` finds them from any machine."""
     keeps_serving: bool = False
     """Whether the syncer stays up after the run's end, so that `atoll down` can fetch the model."""

@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from atoll.common import machine
@@ -28,7 +29,9 @@ from atoll.common.store import StoreError
 from atoll.common.store.log.reader import read_run
 from atoll.common.store.log.versions import stored_model
 from atoll.common.store.places import store_at
-from atoll.launcher.config.run_copy import RUN_COPY, RunCopy, copy_in
+from atoll.launcher.config.allowlist import Allowlist
+from atoll.launcher.config.launch_record import LaunchRecord
+from atoll.launcher.config.run_copy import RUN_COPY, BadRecordsError, RunCopy, copy_in, write_copy
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.node.part import STANDBY_LOG, Part, syncers_folder
 from atoll.launcher.node.state import StateFile
@@ -43,6 +46,7 @@ BASE_BYTES, BYTES_PER_PARAMETER = 10**9, 3
 """The memory that a syncer needs: for its processes, and for the merge state and the uploads."""
 
 log = logging.getLogger("atoll.run")
+_checked_copy = lru_cache(maxsize=1)(copy_in)
 
 
 class Standby:
@@ -58,7 +62,7 @@ class Standby:
     ) -> None:
         self._part, self._home, self._state_file = part, home, state_file
         self._on_takeover = on_takeover
-        self._blobs = store_at(invite.store)
+        self._store, self._blobs = invite.store, store_at(invite.store)
         self._has_room: bool | None = None
         """None until the model's size is known."""
         self._process: subprocess.Popen[bytes] | None = None
@@ -107,8 +111,9 @@ class Standby:
                 alive_at_s = time.monotonic()
 
     def _read_copy(self) -> RunCopy | None:
-        with suppress(OSError):
-            return copy_in((self._home / RUN_COPY).read_bytes())
+        with suppress(OSError, BadRecordsError):
+            raw = (self._home / RUN_COPY).read_bytes()
+            return _checked_copy(raw, self._part.run)
         return None
 
     def _check_room(self) -> bool:
@@ -133,9 +138,13 @@ class Standby:
     def _serve(self, copy: RunCopy, after_entry: int) -> int | None:
         """Run a syncer until it exits, and return its exit code; None if it can't be started."""
         folder = RunFolder(self._home / syncers_folder(self._part.run_id))
+        records = copy.records
+        assert records is not None, "a standby has the run's keys"
         options = ["--after-entry", str(after_entry), "--watch-stdin", "--json"]
         try:
-            copy.write_to(folder)
+            invite, settings = records.parsed_invite(), records.parsed_settings()
+            own = LaunchRecord(typed=Allowlist.of_options([], self._store))
+            write_copy(copy, folder, invite, settings, own)
             with self._lock, (self._home / STANDBY_LOG).open("ab") as log_file:
                 if self._closing.is_set():
                     return None

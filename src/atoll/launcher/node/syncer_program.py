@@ -64,6 +64,7 @@ def supervise_syncer(part: Part, home: Path) -> ExitReason:
         for name, text in part.files.items():  # the invite and the keys
             (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
             replace_private(folder.root / name, text.encode())
+        folder.update(earlier_account=part.earlier_account)
     folder.save_settings(parse(tomllib.loads(part.settings)))
     program = SyncerProgram(part, folder)
     may_stop_when_unused = part.max_alone_s and not part.keeps_serving  # 0 means no time limit

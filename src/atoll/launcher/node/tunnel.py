@@ -42,8 +42,10 @@ from atoll.threads import exit_on_crash, new_thread
 
 CONNECT_S = 5
 """How long `ssh` tries to connect to one address."""
-SSH = ("ssh", "-T", "-oBatchMode=yes", f"-oConnectTimeout={CONNECT_S}", "-oServerAliveInterval=5")
-"""`ssh` without a terminal or prompts. It notices a dead connection, and then exits."""
+SSH = ("ssh", "-Tax", "-oBatchMode=yes", f"-oConnectTimeout={CONNECT_S}", "-oServerAliveInterval=5")
+"""`ssh` without a terminal or prompts. It notices a dead connection, and then exits. Whatever the
+user's configuration says, it forwards neither their agent, with its keys, nor their display.
+"""
 WAIT_FOR_STDIN = "cat >/dev/null"
 """The remote command of a tunnel. It exits when the process that opened the tunnel dies."""
 BEAT_S = 5.0

@@ -7,13 +7,15 @@ import random
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from functools import cache
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 from unittest.mock import Mock, patch
 
 from atoll.common.observe.dashboard.history import History
 from atoll.common.observe.dashboard.past import Past
+from atoll.common.observe.status import OPTIONAL_KEYS, Status
 from atoll.common.store.folder import FolderBlobs
 
 STEP_TOKENS = 4096
@@ -86,7 +88,7 @@ def statuses(num_islands: int, seconds: int) -> Iterator[Any]:
         learners_merged += 2 * len(live) - dice.randrange(3)
         speed = math.fsum(STEP_TOKENS / each["step_s"] for each in live)
         budget = round(num_islands * seconds * 2.6 * STEP_TOKENS)
-        yield {
+        status = {
             "run": "reef",
             "version": "0.1.0",
             "epoch": 1,
@@ -133,6 +135,26 @@ def statuses(num_islands: int, seconds: int) -> Iterator[Any]:
                 "left_s": (budget - trained) / speed if speed else None,
             },
         }
+        yield completed(status)
 
 
+def completed(table: dict[str, Any], kind: Any = Status) -> Any:
+    """A made-up status, with an empty value for each key that it lacks."""
+    filled = dict(table)
+    for key, hint in _hints(kind).items():
+        outer, inner = get_origin(hint) or hint, get_args(hint)
+        if is_typeddict(hint):
+            filled[key] = completed(table.get(key, {}), hint)
+        elif key not in table and key not in OPTIONAL_KEYS:
+            filled[key] = outer() if outer in (int, float, str, bool, list, dict) else EMPTY[key]
+        elif outer is list and is_typeddict(inner[0]):
+            filled[key] = [completed(each, inner[0]) for each in table[key]]
+        elif outer is dict and is_typeddict(inner[1]):
+            filled[key] = {name: completed(each, inner[1]) for name, each in table[key].items()}
+    return filled
+
+
+_hints = cache(get_type_hints)
+EMPTY = dict.fromkeys(["outcome", "shares_left_s", "last_merge_s", "left_s"])
+EMPTY |= {"length": "known", "refused": ""}
 IN_GRACE = "2 of 3 sites have sent their work; waiting up to 1 s more for island-2"

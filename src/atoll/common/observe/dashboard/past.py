@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from atoll.common.observe.status import Status
+from atoll.common.observe.status import Status, checked_status
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
 
@@ -19,7 +19,7 @@ TICK_S = 0.001
 dashboard asks for everything after a given time.
 """
 
-# A `Status` that msgspec doesn't validate, so that another version's history can still be read.
+# `checked_past` checks the status.
 if TYPE_CHECKING:
     UncheckedStatus = Status
 else:
@@ -125,6 +125,14 @@ class Past(msgspec.Struct):
 def load_history(blobs: Blobs) -> Past:
     """The saved history; an empty one if there is none, or if it can't be read."""
     try:
-        return msgspec.json.decode(documents.load(blobs, documents.HISTORY), type=Past)
-    except msgspec.MsgspecError:
+        return checked_past(msgspec.json.decode(documents.load(blobs, documents.HISTORY)))
+    except (ValueError, RecursionError):
         return Past()
+
+
+def checked_past(document: object) -> Past:
+    """Check a history that has come from another machine. Raises ValueError."""
+    past = msgspec.convert(document, Past)
+    if past.status:
+        past.status = checked_status(past.status)
+    return past
