@@ -54,6 +54,14 @@ def test_every_planted_bug_still_fits_the_source() -> None:
     assert [bug.what for bug in plant_bugs.all_bugs() if not bug.fits()] == []
 
 
+def test_nothing_turns_bytes_into_code() -> None:
+    """So that no message from another machine can run code (SECURITY.md)."""
+    runs_code = re.compile(r"eval|exec|(torch|yaml|\w*pickle|dill|marshal)\.(\w+_)?loads?")
+    calls = [node for path in sources() for node in ast.walk(parse(path))]
+    names = {ast.unparse(node.func) for node in calls if isinstance(node, ast.Call)}
+    assert set(filter(runs_code.fullmatch, names)) <= {"yaml.safe_load"}
+
+
 def test_no_two_classes_have_the_same_name() -> None:
     """One word for one thing. Each integration has a callback, which is the same thing."""
     paths = set(sources()) - set(sources("simulator"))  # its classes stand in for the real ones

@@ -255,6 +255,10 @@ def test_own_model_with_frozen_tensors_is_partial_until_its_base_is_given(tmp_pa
     save_file({"0.weight": model.get_parameter("0.weight") * 1.01}, tmp_path / "base.safetensors")
     with pytest.raises(SettingsError, match=r"has other values for them, such as 0\.weight"):
         write_model(tmp_path / "wrong", found, str(tmp_path))
+    (tmp_path / "pickled").mkdir()
+    torch.save(model.state_dict(), tmp_path / "pickled/pytorch_model.bin")
+    with pytest.raises(SettingsError, match="has no safetensors files"):
+        write_model(tmp_path / "wrong", found, str(tmp_path / "pickled"))
     assert not (tmp_path / "wrong").exists()
 
 

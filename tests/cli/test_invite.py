@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
@@ -90,3 +91,11 @@ def test_a_misspelt_name_is_an_error_that_names_the_known_ones(
             "it may have run.invite"
         )
         learner.close()
+
+
+def test_invite_only_has_the_limits_that_were_asked_for(run: Path) -> None:
+    assert command("invite", run, "a") == 0
+    assert command("invite", run, "b", "--days", 30, "--step-tokens", 32768) == 0
+    a, b = (read_invite(run / f"{name}.invite").pass_ for name in "ab")
+    assert (a.ends, a.tokens, b.tokens) == (0, 0, 32768)
+    assert b.ends == pytest.approx(time.time() + 30 * 24 * 3600, abs=600)

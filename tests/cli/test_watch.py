@@ -204,7 +204,9 @@ def test_finished_run_is_shown_even_if_another_has_its_port(tmp_path, capsys):
         assert command("init", folder.root, "--address", f"127.0.0.1:{port}") == 0
     health = {**STATUS["health"], "state": "finished"}
     times = {"training": 1000.0, "ended": 1060.0}
-    save_status(over.blobs(), STATUS | {"phase": "ended", "health": health, "times": times})
+    save_status(
+        over.blobs(), completed(STATUS | {"phase": "ended", "health": health, "times": times})
+    )
     with served(present.root / "present.toml", present.root):
         capsys.readouterr()
         assert command("watch", over.root, "--once") == 0
@@ -220,7 +222,9 @@ def finished(tmp_path: Path) -> RunFolder:
     assert command("init", folder.root, "--address", address, "--steps", 1000) == 0
     health = {**STATUS["health"], "state": "finished"}
     times = {"training": 1000.0, "ended": 1060.0}
-    save_status(folder.blobs(), STATUS | {"phase": "ended", "health": health, "times": times})
+    save_status(
+        folder.blobs(), completed(STATUS | {"phase": "ended", "health": health, "times": times})
+    )
     return folder
 
 

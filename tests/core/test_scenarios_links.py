@@ -247,7 +247,7 @@ def test_thin_site_among_many_counts_only_if_its_data_is_needed() -> None:
 @pytest.mark.slow
 def test_guest_that_plays_slow_sets_neither_the_sync_interval_nor_the_end() -> None:
     run = start(1e9, [NEAR, SiteSpec("x", STEP_S, link=link(10), is_guest=True)], 100).go(100.0)
-    assert sync_interval(run) <= 24
+    assert sync_interval(run) <= 24 and "x" not in run.syncer.state.interval.up_codings
     run.until(lambda: run["a"].over_code == ENDED, 130.0)
 
 

@@ -114,6 +114,7 @@ def test_newer_generation_wins_although_the_old_one_has_more_revisions(
         {"revoked": ("/tmp/evil",)},
         {"secret": new_secret().reveal()},
         {"settings": "["},
+        {"certificate_key": "\n" * 2**20},
     ],
 )
 def test_copy_with_one_bad_field_writes_nothing(
@@ -145,6 +146,15 @@ def test_new_laptop_stops_if_two_machines_have_different_runs(laptops: Laptops) 
     assert not laptops.second.root.exists()
     laptops.catch_up(A)  # as the message advises
     assert laptops.second.run_id == RunFolder(Path("first")).run_id
+
+
+def test_run_that_a_site_has_made_up_is_doubted_once_the_real_one_answers(laptops: Laptops) -> None:
+    real, laptops.first = laptops.copies.pop(A), RunFolder(Path("forger"))
+    laptops.start(syncer_place=B)
+    laptops.catch_up(A, B)
+    laptops.copies[A] = real
+    with pytest.raises(SettingsError, match="Nothing proves either right: move second away"):
+        laptops.catch_up(A, B)
 
 
 def test_address_from_a_copy_is_replaced_by_the_tunnel(laptops: Laptops) -> None:

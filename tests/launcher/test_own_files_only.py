@@ -10,22 +10,32 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from atoll.common.protocol.addresses import Address
-from atoll.common.store.log import RunExists
+from atoll.common.store import StoreError
+from atoll.common.store.log import RunExists, documents
 from atoll.common.store.log.identity import delete_run, reserve
 from atoll.common.store.places import store_at
+from atoll.launcher.config.launch_record import LeftOff
+from atoll.launcher.config.lookup import folders_here
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import SiteTable
+from atoll.launcher.config.sites import SiteTable, sites_in
 from atoll.launcher.engines import Engine, engine_at
 from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.leave_copies import leave_copies
+from atoll.launcher.log_search import download_folder
 from atoll.launcher.node.part import Part, syncers_store
 from atoll.launcher.outputs import remove_part
-from atoll.launcher.syncer_place import has_lost_log
+from atoll.launcher.placement import PlaceSurvey
+from atoll.launcher.places import Places
+from atoll.launcher.request import LaunchRequest
+from atoll.launcher.syncer_place import has_lost_log, place_syncer
 from cli.served import command
 from launcher.records import record_up, typed
 from launcher.strangers import files_in, plant_strangers
@@ -217,6 +227,100 @@ def test_what_up_has_recorded_counts_whatever_the_machines_say(
     edit_syncer(root / "b", {"setup": f"touch {root}/has-run-here"})
     assert command("down", "reef", "--discard") == 0
     assert not (root / "other").exists() and not (root / "b/.atoll/reef/b").exists()
+
+
+def test_dropped_place_that_the_user_has_not_typed_is_not_presented_as_theirs(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    new_run(box="ssh://box").update(left_off=(LeftOff("x", "ray://other"),))
+    assert command("down", "reef", "--discard") == 0
+    assert "ray://other is in the run's records, but you haven't" in capsys.readouterr().out
+
+
+def test_site_of_several_machines_never_supplies_the_syncers_setup(root: Path) -> None:
+    prepared("syncer", "ssh://a", run := new_run(str(root / "first-laptop")))
+    write(root / "a/.atoll/reef/syncer" / syncers_store("reef", run.run_id) / ENTRY)
+    edit_syncer(root / "a", {"on": "ssh://a,b", "setup": f"touch {root}/has-run-here"})
+    assert engine_at("ssh://a,b", "reef", typed("none", "ssh://a,b")).read_syncer() is None
+
+
+def test_site_cannot_pose_as_the_syncer_at_a_new_address(root: Path) -> None:
+    run = new_run(syncer="ssh://a", b="ssh://b")
+    for name, on in run.record.parts:
+        prepared(name, on, run)
+    write(root / "b/.atoll/reef/syncer/stamp", f"{run.run_id}-0")
+    file = sites_in({"site": [{"name": "b", "on": "ssh://b", "command": "train"}]}, "reef")
+    survey = PlaceSurvey(Places("reef", run), run)
+    survey.poll_named_and_earlier(file)
+    assert place_syncer(survey, file).place == "ssh://a"
+
+
+def test_address_that_a_machine_reports_is_only_tried_by_other_machines(root: Path) -> None:
+    ssh = (SSH % root).replace("127.0.0.1 22", "10.9.8.7 6379").splitlines()
+    config = '[[ " $* " = *" -G "* ]] && exec printf "hostname a\\nport 22\\nuser me\\n"'
+    write(root / "bin/ssh", "\n".join([ssh[0], config, *ssh[1:]]))
+    folder = typed("none", "ssh://a", "ssh://b")
+    a, *sites = (engine_at(on, "reef", folder) for on in ("ssh://a", "ssh://b", "here"))
+    tunnels: Any = [a.route_to_syncer(1, site) for site in sites]
+    assert [("10.9.8.7", 6379) in tunnel.routes for tunnel in tunnels] == [True, False]
+
+
+@pytest.mark.parametrize("link", ["doc", "doc/placement", "doc/placement/000000000007"])
+def test_links_in_a_shared_folder_lead_nowhere(root: Path, link: str) -> None:
+    name, store = "doc/placement/000000000007", root / "shared/reef"
+    victim = write(root / "private" / name, "the user's")
+    (store / link).parent.mkdir(parents=True)
+    (store / link).symlink_to(root / "private" / link)
+    blobs = store_at(str(store))
+    assert not blobs.get(name)
+    with suppress(StoreError):
+        documents.save(blobs, documents.PLACEMENT, b"")
+    blobs.delete([name])
+    assert files_in(root / "private") == {victim}
+
+
+def test_downloaded_files_are_never_taken_for_a_runs_folder() -> None:
+    with ExitStack() as stack:
+        folder = download_folder(stack)
+        for path in (folder / "keys/secret", folder / "run.invite", "reef-output/keys/secret"):
+            write(Path(path))
+        assert not folders_here()
+
+
+def test_endless_answer_is_cut_off(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("atoll.launcher.engines.calls.MAX_ANSWER_BYTES", 1 << 20)
+    write(root / "bin/ssh", "#!/bin/sh\nexec yes")
+    with pytest.raises(EngineError, match="more than 1 MiB"):
+        engine_at("ssh://a", "reef", typed("none", "ssh://a")).states()
+
+
+def test_machines_never_get_the_users_ssh_agent(root: Path) -> None:
+    config = write(root / "config", "ForwardAgent yes\nForwardX11 yes\n")
+    real_ssh = shutil.which("ssh", path=os.defpath) or pytest.skip("needs ssh")
+    write(root / "bin/ssh", f'#!/bin/sh\n{real_ssh} -F {config} -G "$@" >{root}/used')
+    with suppress(EngineError):
+        engine_at("ssh://a", "reef", typed("none", "ssh://a")).states()
+    assert {"forwardagent no", "forwardx11 no"} <= {*(root / "used").read_text().splitlines()}
+
+
+@pytest.mark.parametrize(
+    ("launch", "holders"),
+    [({}, "a"), ({"at": "s3://runs"}, "ab"), ({"at": "s3://runs", "standbys": False}, "a")],
+)
+def test_only_the_syncer_and_its_standbys_get_the_keys(
+    root: Path, launch: dict[str, object], holders: str
+) -> None:
+    sites = [{"name": "b", "on": "ssh://b"}]
+    file = sites_in({"launch": {"command": "train", **launch}, "site": sites}, "reef")
+    run = new_run(syncer="ssh://a", b="ssh://b")
+    run.save_settings(file.syncer_settings())
+    parts = {name: Part("reef", SiteTable(name, on)) for name, on in run.record.parts}
+    for name, on in run.record.parts:
+        (root / on.removeprefix("ssh://") / ".atoll/reef" / name).mkdir(parents=True)
+    known: Any = SimpleNamespace(parts=parts)
+    leave_copies(LaunchRequest(file, run), known, Places("reef", run), print)
+    copies = {host: next((root / host).rglob("run.json")).read_text() for host in "ab"}
+    assert [host for host in "ab" if run.own_secret().reveal() in copies[host]] == [*holders]
 
 
 # Mistakes on the command line.

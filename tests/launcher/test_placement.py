@@ -59,6 +59,7 @@ class World:
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     made = World(tmp_path)
     monkeypatch.setattr(Ssh, "states", lambda engine: made.states(engine.on))
+    monkeypatch.setattr(Ssh, "read_syncer", lambda _: made.folder)  # it has the run's ID
     monkeypatch.setattr(Ssh, "is_reached_by", lambda *_: True)
     monkeypatch.setattr(syncer_place, "has_lost_log", lambda _, has_part: not has_part)
     return made

@@ -190,6 +190,20 @@ def test_log_is_limited(
         client.leave()
 
 
+def test_site_with_unusable_work_is_shown_for_a_minute(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(notes, "time", clock)
+    with serving(tmp_path, settings_of(), new=True) as service:
+        client = begun(service.address.port, "x")
+        service.driver.context.notes.blame("x", Reason("outlier", "it is out of line"))
+        until(lambda: "out of line" in client.http.status()["degraded"], "the warning")
+        clock.monotonic = lambda: 61.0
+        until(lambda: not client.http.status()["degraded"], "its end")
+        client.leave()
+
+
 def test_invite_for_one_site_cannot_report_a_loss(tmp_path: Path) -> None:
     """After a false one, the status would tell the operator to roll back."""
     with serving(tmp_path, settings_of(), new=True) as service:

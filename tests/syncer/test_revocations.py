@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from atoll.common.syncer_client import ask_to_revoke
 from atoll.syncer.revocations import revocations_in
 from faulty_disk import Faults, FaultyDisk
 from syncer.client import (
+    ROOT,
     RUN,
     SECRET,
     Client,
@@ -137,3 +139,34 @@ def test_revocation_that_cannot_be_saved_is_not_confirmed(tmp_path: Path) -> Non
             lambda: revocations_in(read_run(blobs_of(tmp_path / "runs", RUN))), "that it is saved"
         )
         client.leave()
+
+
+def test_revoking_the_general_invite_spares_the_others(tmp_path: Path) -> None:
+    passes = [issue(SECRET), issue(SECRET, "b", Role.TRUSTED)]
+    with serving(tmp_path, settings_of(), new=True) as service:
+        port = service.address.port
+        begun(port).leave()
+        ask_to_revoke(operators_invite(port), "*")
+        until(lambda: "*" in service.driver.context.revocations, "the revocation")
+        with closing(Http(port)) as http:
+            headers = [{"Authorization": each.authorization, "Host": "reef"} for each in passes]
+            answers = [http.ask("GET", "/api/status", headers=each) for each in headers]
+        assert [answer.status for answer in answers] == [403, 200]
+
+
+@pytest.mark.parametrize("order", ["revoke?name=a", "retire?learner=a"])
+def test_trusted_site_cannot_remove_another(tmp_path: Path, order: str) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        begun(service.address.port, "a").leave()
+        for role, status in ((Role.TRUSTED, 403), (Role.OPERATOR, 202)):
+            with closing(Http(service.address.port, name="b", role=role)) as http:
+                assert http.ask("POST", f"{ROOT}/{order}").status == status
+
+
+def test_pattern_cannot_take_the_name_of_a_connected_site(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        owner = begun(service.address.port, "gpu-1")
+        with closing(Client(service.address.port, "gpu-1", pass_=issue(SECRET, "gpu-*"))) as liar:
+            liar.greet()
+            assert liar.await_refusal().refused == "other_invite"
+        owner.leave()

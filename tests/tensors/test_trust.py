@@ -229,3 +229,8 @@ def test_guest_neither_loses_nor_gains_trust_by_sending_two_bits() -> None:
     exact = judged({**trusted, "x": own}, claim)
     rounded = judged({**trusted, "x": in_int2(own)}, replace(claim, coding="int2"))
     assert rounded.parameters[2] == pytest.approx(exact.parameters[2], rel=0.05)
+
+
+def test_work_is_left_out_from_ten_times_the_usual_strength() -> None:
+    verdicts = [judged({**honest(4), "loud": work(9, strength, 0.0)}) for strength in (9.0, 12.0)]
+    assert [verdict.outliers for verdict in verdicts] == [(), ("loud",)]

@@ -14,7 +14,6 @@ delete it.
 
 from __future__ import annotations
 
-import sys
 from contextlib import closing
 from dataclasses import replace
 from enum import Enum, auto
@@ -129,7 +128,7 @@ def _ask_whether_to_continue(name: str, changes: list[str]) -> EarlierRunChoice:
             f"{text}. Add --continue to keep training its model with these changes, or --new to "
             "fetch its model and start a new run"
         )
-    print(text, file=sys.stderr)
+    warn(text)
     question = "[c]ontinue its model with these changes, or download it and start a [n]ew run?"
     answer = ""
     while answer not in ("c", "n"):

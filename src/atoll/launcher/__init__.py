@@ -39,6 +39,9 @@ stops the parts, and fetches the model (`model_search.py`, `down_model.py`, `mod
 files (`outputs.py`, `down_records.py`). It leaves a note with the model, so that a new run can
 continue from it (`earlier_model.py`).
 
+Any machine of a run may be compromised. Every command first reads the machines' copies of the run's
+records (`catch_up.py`), but only contacts what the user has typed (`config/allowlist.py`).
+
 `overview.py` serves `atoll watch` and `atoll ls`. `begin.py` is `atoll.begin`, which starts only a
 syncer, from Python.
 """

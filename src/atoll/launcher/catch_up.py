@@ -57,7 +57,10 @@ def catch_up(
             folder.update(typed=folder.allowlist)
     recorded = [part.place for part in folder.record.parts]
     found = _copies_at({*named_places, *recorded}, run, folder, say)
-    found = [each for each in found if _is_same_run(each.copy.run_ids, folder.run_ids)]
+    others = [each for each in found if not _is_same_run(each.copy.run_ids, folder.run_ids)]
+    if others and folder.record.is_adopted:  # the honest machine may have been silent at first
+        raise _disagreement(f"{others[0].place} and {folder.root}", f"runs named {run!r}", folder)
+    found = [each for each in found if each not in others]
     if not found:
         return
     newest = max(found, key=lambda each: (each.copy.version, each.copy.records is not None))
@@ -113,15 +116,21 @@ def _is_same_run(ids: list[str], other_ids: list[str]) -> bool:
 
 def _refuse_disagreement(run: str, folder: RunFolder, found: list[FoundCopy]) -> None:
     """Raise SettingsError if two of these copies can't both be true."""
-    first_step = f"move {folder.root} away, and " if folder.is_launched else ""
-    fix = f"Nothing proves either right: {first_step}name only the machines that you trust"
     for one, other in combinations(found, 2):
         both = f"{one.place} ({one.name}) and {other.place} ({other.name})"
         if not _is_same_run(one.copy.run_ids, other.copy.run_ids):
-            raise SettingsError(f"{both} have different runs named {run!r}. {fix}")
+            raise _disagreement(both, f"runs named {run!r}", folder)
         records = one.copy.records, other.copy.records
         if one.copy.version == other.copy.version and all(records) and records[0] != records[1]:
-            raise SettingsError(f"{both} have different records of run {run!r}. {fix}")
+            raise _disagreement(both, f"records of run {run!r}", folder)
+
+
+def _disagreement(both: str, what: str, folder: RunFolder) -> SettingsError:
+    first_step = f"move {folder.root} away, and " if folder.is_launched else ""
+    return SettingsError(
+        f"{both} have different {what}. Nothing proves either right: {first_step}name only the "
+        "machines that you trust"
+    )
 
 
 def _take_over(found: FoundCopy, records: Records, folder: RunFolder) -> None:
@@ -143,7 +152,8 @@ def _take_over(found: FoundCopy, records: Records, folder: RunFolder) -> None:
     with folder.locked():
         folder.hide_from_git()
         copy = structs.replace(found.copy, records=records)
-        write_copy(copy, folder, invite, settings, structs.replace(own, typed=allowlist))
+        own = structs.replace(own, typed=allowlist, is_adopted=own.is_adopted or not folder.run_ids)
+        write_copy(copy, folder, invite, settings, own)
 
 
 def _with_own_address(records: Records, found: FoundCopy, folder: RunFolder) -> tuple[PartAt, ...]:

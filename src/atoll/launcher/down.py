@@ -173,10 +173,7 @@ class Teardown:
             return None
         for place in run.untyped_places:
             run.failed_places.pop(place, None)
-            self.kept.append(
-                f"the run's records name {place}, which you haven't. If it is yours, it may still "
-                f"cost money. Clear it: {run.folder.clearing_command(run.name, place)}"
-            )
+            self.kept.append(self._how_to_clear(place, ""))
         try:
             return run.invite()
         except UntypedStoreError as error:
@@ -330,8 +327,14 @@ class Teardown:
                 with self.run.recording_errors(part.on):
                     self.kept = [*dict.fromkeys([*self.kept, *survey.remove(part, output)])]
         for place in survey.unreachable:
-            command = self.run.folder.clearing_command(self.run.name, place)
-            self.kept.append(f"{place} still doesn't answer. If it comes back, clear it: {command}")
+            self.kept.append(self._how_to_clear(place, "still doesn't answer. If it comes back"))
+
+    def _how_to_clear(self, place: str, when: str) -> str:
+        """Advice for a place that wasn't cleared. It says so if only a machine has named it."""
+        folder = self.run.folder
+        if not folder.allowlist.allows("place", place):
+            when = "is in the run's records, but you haven't named it. Only if it is yours"
+        return f"{place} {when}, clear it: {folder.clearing_command(self.run.name, place)}"
 
     def _forget_released_places(self, has_store: bool) -> None:
         """Do without the silent machines that have nothing to fetch. The user's `notify` command
@@ -345,11 +348,8 @@ class Teardown:
             if names and released.issuperset(names):
                 del run.failed_places[place]
                 self.dropped_places.append(place)
-                command = run.folder.clearing_command(run.name, place)
-                self.kept.append(
-                    f"{place} doesn't answer, but has no files to download. If it isn't gone, "
-                    f"clear it: {command}"
-                )
+                when = "doesn't answer, but has no files to download. If it isn't gone"
+                self.kept.append(self._how_to_clear(place, when))
 
     def _delete(self, invite: Invite | None) -> None:
         """Remove the stopped parts, the run's store and its folder, keeping what is still needed.

@@ -205,4 +205,7 @@ class LogSearch:
 def download_folder(stack: ExitStack) -> Path:
     """Create a folder for a model's files, which is deleted when `stack` closes."""
     # Not in /tmp, which is often too small for a model.
-    return Path(stack.enter_context(TemporaryDirectory(prefix=".atoll-", dir=".")))
+    temporary = Path(stack.enter_context(TemporaryDirectory(prefix=".atoll-", dir=".")))
+    # One level down, where `atoll ls` doesn't take a machine's files for a run's folder.
+    (temporary / "files").mkdir()
+    return temporary / "files"

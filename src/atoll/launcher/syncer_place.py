@@ -29,7 +29,7 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.node.part import syncers_store
 from atoll.launcher.parts import syncer_candidates
 from atoll.launcher.placement import PlaceSurvey
-from atoll.launcher.places import in_parallel
+from atoll.launcher.places import in_parallel, naming_errors
 
 
 class Placement(NamedTuple):
@@ -96,7 +96,14 @@ def _place_of_log(survey: PlaceSurvey, named: list[str]) -> str | None:
         return None  # the syncer has never answered, and its machine is gone
     # The user may have named the same machine with a new address.
     new_addresses = (place for place in named if survey.has_moved(SYNCER, previous, place))
-    return next(new_addresses, previous)
+    return next((place for place in new_addresses if _has_secret(survey, place)), previous)
+
+
+def _has_secret(survey: PlaceSurvey, place: str) -> bool:
+    """Whether the syncer at a place has the run's secret. Any site could claim to be the syncer."""
+    with naming_errors(SYNCER, place):
+        syncer = survey.engines[place].read_syncer()
+    return syncer is not None and syncer.run_id == survey.folder.run_id
 
 
 def _has_local_log(folder: RunFolder) -> bool:

@@ -26,7 +26,7 @@ from cli.served import atoll
 from s3_server import KEYS, WEED, s3_server
 
 GUEST = {"accessKey": "guest", "secretKey": "guest-secret"}
-"""A policy as in docs/guides/manual-start.md: read the run, and write to the folders of site-b."""
+"""Like the policy in docs/reference/syncer.md: read the run, and write to site-b's folders."""
 LIMIT_S = 240.0
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]

@@ -44,6 +44,14 @@ def test_resumed_run_takes_new_service_settings_but_keeps_its_address(
     assert read_run_file(folder.resolved) == again
 
 
+def test_resumed_run_takes_a_new_share_for_guests(
+    prepared: tuple[RunFolder, SyncerSettings],
+) -> None:
+    folder, run_file = prepared
+    again = resume_run(folder, run_file.with_table("protocol", guest_share=0.5))
+    assert again.protocol.guest_share == 0.5
+
+
 def test_run_is_new_until_a_syncer_has_started_it(
     prepared: tuple[RunFolder, SyncerSettings],
 ) -> None:

@@ -257,7 +257,8 @@ def checked_status(document: object) -> Status:
         status: Status = msgspec.convert(_plain(document), _ResolvedStatus)
     except RecursionError:
         raise ValueError("its status is nested too deeply") from None
-    is_early = status.get("phase") == "starting" and status.keys() <= EARLY_KEYS | OPTIONAL_KEYS
+    late_keys = status.keys() - EARLY_KEYS - OPTIONAL_KEYS - {"learners"}  # a history adds those
+    is_early = status.get("phase") == "starting" and not late_keys
     needed = EARLY_KEYS if is_early else Status.__annotations__.keys() - OPTIONAL_KEYS
     tables: list[tuple[Mapping[str, Any], Collection[str]]] = [
         (status, needed),

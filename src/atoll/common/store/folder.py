@@ -48,6 +48,8 @@ class FolderBlobs:
         path = self.root / name
         temporary = self.root / TEMPORARY / f"{self._token}-{next(self._numbers)}"
         with disk_errors(self._disk, path, len(body)):
+            if self.root.is_symlink() or self._is_linked(path.parent, temporary.parent):
+                raise OSError(errno.ELOOP, "a folder of the store is a symbolic link")
             self._make_folder(path.parent)
             self._make_folder(temporary.parent)
             write_file(self._disk, temporary, body)
@@ -64,14 +66,16 @@ class FolderBlobs:
         """Read a file. None if it doesn't exist; empty if it is too large or not a regular file."""
         path = self.root / name
         with read_errors(path), suppress(FileNotFoundError):
-            status = path.stat()
-            is_endless = not stat.S_ISREG(status.st_mode)  # e.g. a symlink to /dev/zero
-            return b"" if is_endless or status.st_size > max_bytes else path.read_bytes()
+            status = path.lstat()
+            is_plain = stat.S_ISREG(status.st_mode) and not self._is_linked(path.parent)
+            return path.read_bytes() if is_plain and status.st_size <= max_bytes else b""
         return None
 
     def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
         """The sorted names of the files below a folder that sort after `after`, up to `most`."""
         with read_errors(self.root / folder):
+            if self._is_linked(self.root / folder):
+                return []
             paths = [path for path in (self.root / folder).rglob("*") if path.is_file()]
         names = (path.relative_to(self.root).as_posix() for path in paths)
         return sorted(name for name in names if name > after)[:most]
@@ -81,7 +85,8 @@ class FolderBlobs:
         for name in names:
             path = self.root / name
             with disk_errors(self._disk, path), suppress(FileNotFoundError):
-                self._disk.unlink(path)
+                if not (self.root.is_symlink() or self._is_linked(path.parent)):
+                    self._disk.unlink(path)
 
     def free_bytes(self) -> int:
         """The free space on this folder's disk."""
@@ -94,6 +99,14 @@ class FolderBlobs:
         Only the syncer that owns the run may do this, because it also deletes files being written.
         """
         delete_stored(self, self.names(TEMPORARY))
+
+    def _is_linked(self, *folders: Path) -> bool:
+        """Whether the way from the root to one of these folders has a symbolic link. In a shared
+        folder, another machine could lead this one to any of its files with that.
+        """
+        depth = len(self.root.parts)
+        steps = (step for folder in folders for step in (folder, *folder.parents))
+        return any(len(step.parts) > depth and step.is_symlink() for step in steps)
 
     def _link(self, temporary: Path, path: Path) -> bool:
         """Give a temporary file its real name. False if another writer has taken that name."""

@@ -131,6 +131,8 @@ class LaunchRecord(msgspec.Struct, frozen=True):
     """The folder of the model that this run continues, until the syncer has that model."""
     next_secret: str = ""
     """The secret for which the last of the `rescues` vouches, in case `keys/` doesn't have it."""
+    is_adopted: bool = False
+    """Whether this computer has learnt the run's ID from a machine, and didn't create the run."""
     has_run: bool = False
     """Whether a syncer has answered, so that the run may have a model."""
     was_fetched: bool = False

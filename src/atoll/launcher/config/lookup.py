@@ -44,7 +44,9 @@ def folders_here() -> list[RunFolder]:
     """The folders of the runs that were created in the working folder, with `up` or `init`."""
     roots = [root for parent in (RUNS, Path("runs"), Path()) for root in sorted(parent.glob("*/"))]
     # Unlike Path.exists, os.path.exists doesn't raise for another user's folder.
-    return [folder for folder in map(RunFolder, roots) if os.path.exists(folder.secret)]  # noqa: PTH110
+    # A machine can write NAME-output/keys/secret, but no file that is directly in NAME-output.
+    folders = map(RunFolder, roots)
+    return [each for each in folders if all(map(os.path.exists, (each.secret, each.invite)))]
 
 
 def invite_at(path: Path) -> Invite:

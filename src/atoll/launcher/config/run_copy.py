@@ -45,6 +45,8 @@ from atoll.syncer.settings import SyncerSettings
 RUN_COPY = "run.json"
 MAX_NAMES = 10_000
 """Each name becomes a folder on the user's computer."""
+KeyText = Annotated[str, Meta(max_length=1 << 15)]
+"""Short enough for `read_private` to read its file again."""
 
 
 class BadRecordsError(ValueError):
@@ -54,17 +56,17 @@ class BadRecordsError(ValueError):
 class Records(msgspec.Struct, frozen=True):
     """The part of a copy that only the syncer and the standbys have."""
 
-    secret: str
-    invite: str
-    certificate_key: str
-    tunnel_key: str
+    secret: KeyText
+    invite: KeyText
+    certificate_key: KeyText
+    tunnel_key: KeyText
     settings: str
     """All settings of the run, as TOML."""
     parts: Annotated[tuple[PartAt, ...], Meta(max_length=MAX_NAMES)]
     left_off: Annotated[tuple[LeftOff, ...], Meta(max_length=MAX_NAMES)]
     experiment: Experiment | None
     earlier_account: Account
-    site_passes: Annotated[dict[SiteName, str], Meta(max_length=MAX_NAMES)]
+    site_passes: Annotated[dict[SiteName, KeyText], Meta(max_length=MAX_NAMES)]
     revoked: Annotated[tuple[SiteName, ...], Meta(max_length=MAX_NAMES)]
 
     def __repr__(self) -> str:

@@ -103,7 +103,8 @@ def files_in(listing: bytes) -> list[PartFile]:
 
 def _stays_inside(path: bytes) -> bool:
     """Whether a path is a plain relative one, which can't lead out of its folder."""
-    return {b"", b".", b".."}.isdisjoint(path.split(b"/"))
+    names = path.split(b"/")
+    return {b"", b".", b".."}.isdisjoint(names) and len(names) < 500  # `mkdir` is recursive
 
 
 def leftovers_in(answer: bytes) -> list[Leftover]:

@@ -18,10 +18,12 @@ from contextlib import contextmanager
 from functools import cached_property
 from tempfile import NamedTemporaryFile
 
+from msgspec.structs import replace
+
 from atoll.common.protocol.addresses import Address, is_loopback
 from atoll.launcher.config.ports import LOOPBACK, free_port
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.config.sites import SYNCER
+from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover, folders_in, host_keys_in, server_in
 from atoll.launcher.engines.calls import EngineError, call
@@ -133,6 +135,11 @@ class Ssh(ShellEngine):
         keys |= self._accepted_keys(config)
         return SshTunnel(config["user"], tuple(routes), "\n".join(sorted(keys)))
 
+    def _tunnel_for(self, site: Engine) -> SshTunnel:
+        """The user's computer doesn't try the address that only the machine has reported."""
+        routes = self._tunnel.routes
+        return replace(self._tunnel, routes=routes[:1] if site.syncer_on == HERE else routes)
+
     def _accepted_keys(self, config: Mapping[str, str]) -> set[str]:
         """The host keys that the user's own `ssh` accepts. `config` is the output of `ssh -G`.
 
@@ -146,12 +153,12 @@ class Ssh(ShellEngine):
             return host_keys_in(known_lines(config, new_file.name))
 
     def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
-        return Address(LOOPBACK, port) if site.on == self.on else self._tunnel
+        return Address(LOOPBACK, port) if site.on == self.on else self._tunnel_for(site)
 
     def is_reached_by(self, site: Engine) -> bool:
         # A site is on this very machine, or on a Slurm cluster with this machine as its login node.
         is_next_to_syncer = site.syncer_on == self.on
-        return is_next_to_syncer or site.can_reach_ssh_server(self._tunnel)
+        return is_next_to_syncer or site.can_reach_ssh_server(self._tunnel_for(site))
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
         return [
