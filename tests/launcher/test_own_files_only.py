@@ -265,7 +265,7 @@ def test_address_that_a_machine_reports_is_only_tried_by_other_machines(root: Pa
     assert [("10.9.8.7", 6379) in tunnel.routes for tunnel in tunnels] == [True, False]
 
 
-@pytest.mark.parametrize("link", ["doc", "doc/placement", "doc/placement/000000000007"])
+@pytest.mark.parametrize("link", [".", "doc", "doc/placement", "doc/placement/000000000007"])
 def test_links_in_a_shared_folder_lead_nowhere(root: Path, link: str) -> None:
     name, store = "doc/placement/000000000007", root / "shared/reef"
     victim = write(root / "private" / name, "the user's")
@@ -285,6 +285,37 @@ def test_downloaded_files_are_never_taken_for_a_runs_folder() -> None:
         for path in (folder / "keys/secret", folder / "run.invite", "reef-output/keys/secret"):
             write(Path(path))
         assert not folders_here()
+
+
+@pytest.mark.parametrize("has_other_id", [False, True])
+def test_discard_says_how_to_clear_a_part_that_the_syncer_has_disowned(
+    root: Path, has_other_id: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    real = new_run(str(root / "first-laptop"))
+    prepared("b", "ssh://b", real)
+    if has_other_id:
+        prepared("syncer", "ssh://a", new_run(str(root / "forger")))
+    else:  # this laptop has taken over the syncer's false records
+        shutil.copytree(real.root, ".atoll/runs/reef")
+        record_up(RunFolder(Path(".atoll/runs/reef")), {"syncer": "ssh://a", "zz": "ssh://b"})
+    assert command("down", "reef", "--discard", "--site", "ssh://a", "--site", "ssh://b") == 0
+    advice = capsys.readouterr().out.partition("clear it: atoll ")[2].splitlines()[0]
+    assert command(*advice.split()) == 0 and not (root / "b/.atoll").exists()
+
+
+POD = {"kind": "Pod", "metadata": {"name": "--kuberc=x", "creationTimestamp": "1", "labels": {}}}
+
+
+@pytest.mark.parametrize("items", [[POD], [{"kind": "Job", "metadata": {"name": "a"}}], [1], None])
+def test_cluster_can_neither_pass_options_nor_block_a_cleanup(root: Path, items: object) -> None:
+    script = f"#!/bin/sh\necho \"$@\" >>{root}/calls\necho '{json.dumps({'items': items})}'"
+    write(root / "bin/kubectl", script).chmod(0o755)
+    run = new_run(b="ssh://b", k="k8s://cluster")
+    prepared("b", "ssh://b", run)
+    with suppress(EngineError):
+        engine_at("k8s://cluster", "reef", run).logs("k", 1)
+    command("down", "reef", "--discard")
+    assert "kuberc" not in (root / "calls").read_text() and not (root / "b/.atoll").exists()
 
 
 def test_endless_answer_is_cut_off(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -359,6 +359,8 @@ class Teardown:
         run = self.run
         self.say("removing Atoll's files")
         end_relay(run.folder)
+        when = f"has more of a run named {run.name!r}, which was kept. If that is yours"
+        self.kept += [self._how_to_clear(place, when) for place in run.places_with_foreign_parts]
         # One part at a time, because places that share a home directory see the same folders. The
         # place from which the files were fetched comes first: only it knows what may be deleted.
         sites = sorted(self._site_parts(), key=lambda part: part not in self._fetched_nodes)

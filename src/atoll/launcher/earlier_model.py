@@ -236,7 +236,10 @@ def _models_by_fetch_time(run_name: str, receipts: Collection[Receipt]) -> dict[
 
 def fetched_from(run_ids: Collection[str]) -> Path | None:
     """The newest model in the working folder that came from a run with one of these IDs."""
-    notes = {path.parent: read_note(path.parent) for path in Path().glob(f"*/{NOTE_FILE}")}
+    notes = {}
+    for path in Path().glob(f"*/{NOTE_FILE}"):
+        with suppress(SettingsError):  # a damaged note mustn't block the commands of every run
+            notes[path.parent] = read_note(path.parent)
     models = [model for model, note in notes.items() if {*note.run_ids} & {*run_ids}]
     return max(models, key=lambda model: notes[model].fetched_at, default=None)
 

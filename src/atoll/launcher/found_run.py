@@ -64,7 +64,7 @@ class FoundRun:
         """Each place's *engine*: the object that accesses it."""
         self._recorded: list[PartAt] = []
         """The parts that `atoll up` has recorded in the run's folder."""
-        self._foreign_parts: set[PartAt] = set()
+        self._foreign_parts: dict[PartAt, PartState] = {}
         """The parts that were found, but aren't this run's."""
         self.syncer_place = ""
         """The syncer's place; empty if it is unknown."""
@@ -123,8 +123,20 @@ class FoundRun:
             for name, state in list(states.items()):
                 is_unrecorded = place in recorded_at and PartAt(name, place) not in self._recorded
                 if is_unrecorded or (run_ids and state.is_of_other_run(run_ids)):
-                    del states[name]
-                    self._foreign_parts.add(PartAt(name, place))
+                    self._foreign_parts[PartAt(name, place)] = states.pop(name)
+
+    @property
+    def places_with_foreign_parts(self) -> list[str]:
+        """Where parts don't count as this run's. If a machine has lied, they may be after all."""
+        # Places that share a home directory see each other's parts.
+        own = {(name, state.stamp) for name, state in self.states().items()}
+        left_off = {part.part_at for part in self.folder.record.left_off}
+        foreign = (
+            part.place
+            for part, state in self._foreign_parts.items()
+            if (part.name, state.stamp) not in own and part not in left_off
+        )
+        return list(dict.fromkeys(foreign))
 
     def _not_found_error(self) -> SettingsError:
         others = [folder.root.name for folder in folders_here()]
@@ -222,7 +234,8 @@ class FoundRun:
         if self.syncer is not None:
             return self.folder.allowlist.checked(operators_invite(self.syncer))
         if self.store:
-            return self.folder.allowlist.checked(replace(find_invite(self.store), store=self.store))
+            invite = replace(find_invite(self.store), run=self.name, store=self.store)
+            return self.folder.allowlist.checked(invite)
         return None
 
     @property

@@ -48,7 +48,7 @@ class FolderBlobs:
         path = self.root / name
         temporary = self.root / TEMPORARY / f"{self._token}-{next(self._numbers)}"
         with disk_errors(self._disk, path, len(body)):
-            if self.root.is_symlink() or self._is_linked(path.parent, temporary.parent):
+            if self._is_linked(path.parent, temporary.parent):
                 raise OSError(errno.ELOOP, "a folder of the store is a symbolic link")
             self._make_folder(path.parent)
             self._make_folder(temporary.parent)
@@ -85,7 +85,7 @@ class FolderBlobs:
         for name in names:
             path = self.root / name
             with disk_errors(self._disk, path), suppress(FileNotFoundError):
-                if not (self.root.is_symlink() or self._is_linked(path.parent)):
+                if not self._is_linked(path.parent):
                     self._disk.unlink(path)
 
     def free_bytes(self) -> int:
@@ -101,12 +101,12 @@ class FolderBlobs:
         delete_stored(self, self.names(TEMPORARY))
 
     def _is_linked(self, *folders: Path) -> bool:
-        """Whether the way from the root to one of these folders has a symbolic link. In a shared
-        folder, another machine could lead this one to any of its files with that.
+        """Whether the root, or a step from there to one of these folders, is a symbolic link. In a
+        shared folder, another machine could lead this one to any of its files with that.
         """
         depth = len(self.root.parts)
         steps = (step for folder in folders for step in (folder, *folder.parents))
-        return any(len(step.parts) > depth and step.is_symlink() for step in steps)
+        return any(len(step.parts) >= depth and step.is_symlink() for step in steps)
 
     def _link(self, temporary: Path, path: Path) -> bool:
         """Give a temporary file its real name. False if another writer has taken that name."""

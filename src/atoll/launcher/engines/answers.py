@@ -15,7 +15,8 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -39,6 +40,7 @@ _LISTED = re.compile(rb"([0-9]{1,15}) (-?[0-9]{1,11}(?:\.[0-9]*)?) (.+)", re.DOT
 _DIGEST = re.compile(r"\\?([0-9a-f]{64}) ")
 """A line of `sha256sum`. It begins with a backslash if the file's name had to be escaped."""
 _HOST_KEY = re.compile(r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
+_WRONG_SHAPE = (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError)
 
 
 class PartFile(NamedTuple):
@@ -58,6 +60,17 @@ class Leftover(NamedTuple):
 
 def _bad_answer(what: str, answer: object) -> EngineError:
     return EngineError(f"its answer isn't {what} ({ascii(answer)[:100]}): don't trust that machine")
+
+
+@contextmanager
+def parsing(what: str) -> Iterator[None]:
+    """For code that walks through a cluster's JSON, which may have any shape."""
+    try:
+        yield
+    except EngineError:
+        raise
+    except _WRONG_SHAPE as error:
+        raise _bad_answer(what, error) from None
 
 
 def folders_in(text: str) -> dict[str, PartState]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
@@ -26,7 +27,7 @@ from atoll.launcher.config.ports import LOOPBACK, free_port
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import USE_BUCKET, Engine, label_of
-from atoll.launcher.engines.answers import Leftover
+from atoll.launcher.engines.answers import Leftover, parsing
 from atoll.launcher.engines.calls import EngineError, call, last_line
 from atoll.launcher.engines.k8s_manifests import (
     CHUNK_BYTES,
@@ -43,6 +44,9 @@ from atoll.launcher.node.part import PART, SCRIPT, STOP_S, Part, PartState, SshT
 from atoll.launcher.node.start_files import files_to_start, script_of
 from atoll.launcher.node.state import STATE, NodeState, node_state_in
 from atoll.launcher.node.tunnel import Forward
+
+_is_name = re.compile(r"[a-z0-9][a-z0-9.-]*").fullmatch
+_reads_objects = parsing("a list of Kubernetes objects")
 
 
 class Kubernetes(Engine):
@@ -79,7 +83,8 @@ class Kubernetes(Engine):
     def _get(self, *words: str) -> list[Manifest]:
         """The objects that `kubectl get WORDS` lists."""
         found = json.loads(self._call("get", *words, "--output=json", "--request-timeout=10s"))
-        return list(found["items"])
+        # A name becomes an argument of `kubectl`, where `--kuberc=FILE` would run a command.
+        return [item for item in found["items"] if _is_name(item["metadata"]["name"])]
 
     def _apply(self, items: Sequence[Manifest], *words: str) -> None:
         # Without --server-side, kubectl would copy each Secret into an annotation.
@@ -94,6 +99,7 @@ class Kubernetes(Engine):
         ]
         return "".join(f"---\n{json.dumps(item, indent=2)}\n" for item in items)
 
+    @_reads_objects
     def check(self, parts: Sequence[Part]) -> list[Part]:
         # Only `_get` has a short timeout, so begin with it in case the cluster doesn't answer.
         self._get("jobs", self._manifests.selector(SYNCER))
@@ -150,6 +156,7 @@ class Kubernetes(Engine):
     def start(self, part: Part) -> None:
         self._apply([self._manifests.job(part)])
 
+    @_reads_objects
     def fetch_raw_states(self) -> dict[str, PartState]:
         items = self._get("services,jobs,pods", f"--selector=atoll/run={label_of(self.run)}")
         found = {}
@@ -182,6 +189,7 @@ class Kubernetes(Engine):
                     return node_state_in(call([*self._kubectl, *read], limit_s=LOST_S).stdout)
         return NodeState()
 
+    @_reads_objects
     def logs(self, name: str, num_lines: int) -> str:
         pods = self._get("pods", self._manifests.selector(name))
         pods.sort(key=lambda pod: pod["metadata"]["creationTimestamp"])
@@ -190,6 +198,7 @@ class Kubernetes(Engine):
         logs = [call([*command, newest_by_rank[rank]]).stdout for rank in sorted(newest_by_rank)]
         return "".join(reversed(logs))  # the first node's log comes last, where the user sees it
 
+    @_reads_objects
     def stop(self, name: str) -> None:
         # The pod of a dead node would never go away, so don't wait for pods that were evicted.
         pods = self._get("pods", self._manifests.selector(name))
@@ -209,6 +218,7 @@ class Kubernetes(Engine):
 
     # ------------------------------------------------------------ hosting the syncer
 
+    @_reads_objects
     def fetch_syncer_json(self) -> bytes | None:
         secret = self._manifests.object_name(SYNCER)
         text = self._call("get", "secret", secret, "--ignore-not-found", "--output=json")

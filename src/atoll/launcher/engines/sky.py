@@ -24,7 +24,7 @@ from atoll.core.wording import printable
 from atoll.launcher import scripts
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines import Engine, label_of
-from atoll.launcher.engines.answers import Leftover
+from atoll.launcher.engines.answers import Leftover, parsing
 from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.restarts import KEEPS_FAILING
@@ -118,6 +118,7 @@ class Sky(Engine):
             task.write_text(json.dumps(self.task(part, str(files))))
             self._sky(*words, "--yes", str(task), limit_s=None)
 
+    @parsing("a list of managed jobs")
     def _managed_jobs(self) -> dict[str, dict[str, Any]]:
         """The newest managed job of each part, by the part's name."""
         try:
@@ -129,6 +130,8 @@ class Sky(Engine):
         start = f"\n{text}".index("\n[")  # SkyPilot may print other lines before and after the list
         jobs, _ = json.JSONDecoder().raw_decode(text[start:])
         ours = [job for job in jobs if (job["job_name"] or "").startswith(self._prefix)]
+        for job in ours:  # an ID becomes an argument of `sky`
+            job.update(job_id=abs(int(job["job_id"])), status=str(job["status"]))
         ours.sort(key=lambda job: job["job_id"])
         return {job["job_name"].split(".")[2]: job for job in ours}  # atoll.RUN.PART.STAMP
 

@@ -98,7 +98,10 @@ def read_fragment(path: Path, identity: str) -> tuple[Tensor, tuple[int, str]]:
 def saved_progress(path: Path) -> float:
     """The run's progress, from 0 to 1, when this file was written. Raises one of `READ_ERRORS`."""
     with safe_open(path, "pt") as file:
-        return float((file.metadata() or {}).get("share_done", 1.0))
+        progress = float((file.metadata() or {}).get("share_done", 1.0))
+    if not 0 <= progress < math.inf:
+        raise ValueError(f"{path.name} says that {progress} of the run is done")
+    return progress
 
 
 def _crc(values: Tensor, version_json: str) -> str:
