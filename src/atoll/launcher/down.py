@@ -382,6 +382,8 @@ class Teardown:
         try:
             delete_run(invite.store, invite.run_id)
         except OtherRun:
+            if self.run.is_by_hand:  # the folder is an old copy, and there is nothing else to clear
+                raise
             self.kept.append(f"kept the files in {invite.store}, which another run has reserved")
             return
         if (other := any_name_in(store_at(invite.store))) is not None:
