@@ -164,7 +164,7 @@ aimed = st.one_of(
     edits(another_part, names, st.sampled_from(PLACES), st.booleans()),
     edits(another_part, st.sampled_from(PATHS[:2]), st.just("here"), st.just(False)),
     edits(another_part, st.just("x"), st.sampled_from(PLACES[:2]), st.booleans()),
-    edits(every, st.just("addresses"), st.just(["other:8443"])),
+    *(edits(every, st.just("addresses"), st.just([each])) for each in ("other:8443", "10.1.1.1:1")),
     edits(every, st.just("store"), st.sampled_from(STORES)),
     edits(every, st.sampled_from(["on", "syncer_place"]), st.sampled_from(PLACES)),
     edits(every, commands, st.sampled_from([MARK, *PATHS])),
@@ -203,6 +203,8 @@ def _signed(raw: bytes, secret_text: str, claims_rescue: bool) -> bytes:
 class RewriteCopies(NamedTuple):
     edits: list[Edit]
     claims_rescue: bool
+    hides_part: bool
+    """Whether `part.json` goes too, so that the copy is all that a laptop learns."""
 
     def play(self, machine: Machine, root: Path, model_copy: bytes) -> None:
         """`model_copy` has records without the secret, for a site to build on."""
@@ -215,6 +217,8 @@ class RewriteCopies(NamedTuple):
             for edit in self.edits:
                 raw = _at(edit(raw), root)
             files["run.json"] = _signed(raw, secret, self.claims_rescue)
+            if self.hides_part:
+                files.pop("part.json", None)
 
 
 class RewriteFiles(NamedTuple):
@@ -252,11 +256,11 @@ def _successive(strategy: Any) -> Any:
 
 IN_STORE = ["run.invite", "run-id", "doc/status", "doc/history", "doc/model-files", "log/", "f/0"]
 in_store = st.builds(RewriteFiles, st.sampled_from(IN_STORE), aimed | damages | st.none())
-copies = st.builds(RewriteCopies, st.lists(aimed, max_size=2), st.booleans())
-on_machine = st.one_of(
-    copies,
-    st.builds(RewriteCopies, st.lists(aimed, min_size=1, max_size=1), st.just(False)),
-    st.builds(RewriteCopies, st.lists(aimed | damages, min_size=1, max_size=2), st.booleans()),
+flags = st.booleans()
+one_false_field = st.builds(RewriteCopies, st.tuples(aimed).map(list), st.just(False), flags)
+anything = st.one_of(
+    st.builds(RewriteCopies, st.lists(aimed, max_size=2), flags, flags),
+    st.builds(RewriteCopies, st.lists(aimed | damages, min_size=1, max_size=2), flags, flags),
     st.builds(RewriteFiles, st.just("part.json"), aimed | damages | st.none()),
     st.builds(
         RewriteFiles,
@@ -270,3 +274,5 @@ on_machine = st.one_of(
         _successive(damages | edits(with_row, names, st.sampled_from(ROWS))),
     ),
 )
+on_machine = flags.flatmap(lambda is_subtle: one_false_field if is_subtle else anything)
+"""Half of the lies are subtle, because a copy with two false fields rarely passes the checks."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -11,9 +12,11 @@ from atoll.common.observe.account import Account
 from atoll.common.protocol.model_files import ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.launcher.earlier_model import (
+    NOTE_FILE,
     RECEIPT,
     STARTED_ANEW,
     last_fetched,
+    read_note,
     record_new_start,
     write_note,
 )
@@ -64,3 +67,11 @@ def test_model_of_an_earlier_experiment_only_stands_in_if_the_user_says_so() -> 
         last_fetched("reef")
     Path("reef-output-2", STARTED_ANEW).unlink()
     assert last_fetched("reef") == Path("models/second")
+
+
+def test_note_from_a_site_cannot_name_files_elsewhere(tmp_path: Path) -> None:
+    note = {"run": "reef", "fetched_at": 0, "share_done": 1, "merges_as_new": False, "layout": {}}
+    note["files"] = {"texts": {str(tmp_path / ".bashrc"): "hacked"}}
+    (tmp_path / NOTE_FILE).write_text(json.dumps(note))
+    with pytest.raises(SettingsError, match="isn't Atoll's"):
+        read_note(tmp_path)

@@ -116,7 +116,7 @@ def test_originals_behind_a_link_are_never_deleted(engine: Engine, then: str) ->
     if then == "down":
         down(engine, "a")
     else:
-        Path(".gitignore").write_text("data")
+        Path(".gitignore").write_text("[z-a]\ndata")  # Git skips an invalid line
         prepare(engine, "a", setup="")
     assert original.read_text() == "rows"
 

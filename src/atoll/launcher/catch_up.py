@@ -80,7 +80,8 @@ def catch_up(
             raise SettingsError(
                 f"the run went on with another syncer. If it is yours, add {option}"
             )
-        say(f"the run's syncer wasn't found. If that machine is yours, add {option}")
+        if not folder.allowlist.allows("place", newest.copy.syncer_place):
+            say(f"the run's syncer wasn't found. If that machine is yours, add {option}")
         return
     _take_over(newest, newest.copy.records, folder)
     say(f"{'updated' if own_version[0] else 'found'} run {run!r} from {newest.place}")

@@ -26,10 +26,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
+from msgspec import structs
 
 from atoll.common.observe.account import Account
 from atoll.common.observe.status import UNKNOWN_SHARE
+from atoll.common.protocol import WireError
 from atoll.common.protocol.model_files import ModelFiles
+from atoll.common.protocol.sanitize import model_files_in
 from atoll.common.store.disk import write_whole
 from atoll.core.settings import SettingsError
 from atoll.launcher.engines.part_files import digest_of
@@ -138,7 +141,11 @@ def earlier_export(receipt_file: Path, export_key: str) -> Path | None:
 
 def read_note(model: Path) -> EarlierRun:
     """Read the note in a fetched model's folder. Raises SettingsError."""
-    return _read(model / NOTE_FILE, EarlierRun)
+    note = _read(model / NOTE_FILE, EarlierRun)
+    try:  # the folder may be among the files that a site has written
+        return structs.replace(note, files=model_files_in(msgspec.json.encode(note.files)))
+    except WireError as error:
+        raise SettingsError(f"{model / NOTE_FILE} isn't Atoll's: {error}") from error
 
 
 def open_tensors(model: Path, note: EarlierRun, stack: ExitStack) -> dict[str, Any]:

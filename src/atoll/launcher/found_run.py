@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from atoll.common.links.endpoint import find_invite
+from atoll.common.links.endpoint import invite_in_store
 from atoll.common.protocol.invite import Invite
 from atoll.common.watcher import Watcher
 from atoll.core.settings import SettingsError
@@ -234,7 +234,7 @@ class FoundRun:
         if self.syncer is not None:
             return self.folder.allowlist.checked(operators_invite(self.syncer))
         if self.store:
-            invite = replace(find_invite(self.store), run=self.name, store=self.store)
+            invite = replace(invite_in_store(self.store), run=self.name)
             return self.folder.allowlist.checked(invite)
         return None
 
@@ -254,9 +254,10 @@ class FoundRun:
         except UntypedStoreError as error:
             options.append(error.option)
         if any(options):
+            source = self.syncer_place if self.syncer else "its machines"
             raise SettingsError(
-                f"the records from {self.syncer_place} say that the run also uses other places. If "
-                f"these are yours, add them to this command: {' '.join(options).strip()}"
+                f"the records from {source} say that the run also uses other places. If these are "
+                f"yours, add them to this command: {' '.join(options).strip()}"
             )
 
     def open_watcher(self, invite: Invite) -> AbstractContextManager[Watcher]:

@@ -103,7 +103,8 @@ def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> 
     specs = dict(outer)
     file = folder / ".gitignore"
     if file.is_file():
-        specs[folder] = GitIgnoreSpec.from_lines(os.fsdecode(file.read_bytes()).splitlines())
+        lines = os.fsdecode(file.read_bytes()).splitlines()
+        specs[folder] = GitIgnoreSpec.from_lines(filter(_is_valid_pattern, lines))
     for path in folder.iterdir():
         is_folder = path.is_dir() and not path.is_symlink()
         is_listed = False
@@ -120,6 +121,15 @@ def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> 
             is_never_uploaded = _is_excluded_folder(path, is_named=True)
             if not is_never_uploaded:
                 yield from _listed_in_gitignores(path, specs)
+
+
+def _is_valid_pattern(line: str) -> bool:
+    """Like Git, skip the others. The file may be among those that a site has written."""
+    try:
+        GitIgnoreSpec.from_lines([line])
+    except (ValueError, re.error):
+        return False
+    return True
 
 
 def _files_in(

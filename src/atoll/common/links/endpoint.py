@@ -108,8 +108,11 @@ def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
     In a bucket, wait up to `wait_s` for the run to start. Raises AccessError or LinkError.
     """
     address = address_of(place)
-    if not is_bucket(address):
-        return read_invite(Path(place))
+    return invite_in_store(address, wait_s) if is_bucket(address) else read_invite(Path(place))
+
+
+def invite_in_store(address: str, wait_s: float = 0.0) -> Invite:
+    """Read the invite from a bucket or shared folder. Raises AccessError or LinkError."""
     try:
         store = store_at(address)
         body, until_s = store.get(INVITE), time.monotonic() + wait_s
@@ -124,8 +127,8 @@ def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
         raise LinkBrokenError(
             f"no run has started in {address}: start its syncer, or check the name"
         )
-    # Every site can write to the bucket, so its invite mustn't lead anywhere else.
-    return replace(invite_in(body, Path(place)), addresses=(), store=address.rstrip("/"))
+    # Every site can write to the store, so its invite mustn't lead anywhere else.
+    return replace(invite_in(body, Path(address)), addresses=(), store=address.rstrip("/"))
 
 
 def endpoint_of(invite: Invite) -> Endpoint:

@@ -56,7 +56,7 @@ is_sentence_layer = re.compile(
 """Matches the classes that modules.json may name. sentence-transformers imports these classes."""
 _FOLDER = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}")
 _FILE_NAME = re.compile(
-    r"(?!atoll[-.]|fetched-model\.)"  # Atoll's own notes beside a model
+    r"(?!(?i:atoll[-.]|fetched-model\.))"  # Atoll's own notes beside a model
     rf"({_FOLDER.pattern}/)?[A-Za-z0-9][A-Za-z0-9_-]{{0,63}}\.(json|txt|jinja)\Z"
 )
 """Matches the allowed file names, such as `config.json` or `1_Pooling/config.json`."""
