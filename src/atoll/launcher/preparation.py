@@ -33,7 +33,6 @@ from atoll.launcher.config.launch_record import PartAt
 from atoll.launcher.config.run_copy import BadRecordsError, copy_in
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.calls import EngineError
-from atoll.launcher.engines.host_keys import identity_files
 from atoll.launcher.known_run import KnownRun
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
@@ -284,13 +283,9 @@ class Preparation:
 
     def _pack_working_folder(self) -> bytes:
         """Pack the working folder, and tell the user which `.env` files are left out."""
-        tables = [part.table for part in self._known.parts.values()]
-        commands = " ".join(f"{table.setup} {table.command}" for table in tables)
-        logins = (
-            args for place in self._used_places() for args in self._places[place].ssh_destinations
-        )
-        private_keys = {key for args in logins for key in identity_files(args)}
-        work = pack_working_folder(Path.cwd(), commands, private_keys)
+        file = self._request.file  # a syncer's part may have a setup that came from its machine
+        commands = " ".join(f"{each.setup} {each.command}" for each in (file.syncer, *file.sites))
+        work = pack_working_folder(Path.cwd(), commands)
         for path in work.withheld:
             fix = "pass on its values with --secret, or name it in --setup"
             self._say("run", f"keeps {path} here: {fix}")

@@ -3,10 +3,10 @@
 The archive has all files that Git doesn't ignore. Outside a repository, `.gitignore` files are
 applied in the same way. There are two exceptions:
 
-* Python environments, invites, Atoll's run folders and the user's SSH keys are never uploaded. They
-  are large, or secret.
-* `.env` files and folders that `atoll down` has fetched are only uploaded if a training or setup
-  command names them.
+* Python environments, invites and Atoll's run folders are never uploaded. They are large, or
+  secret.
+* `.env` files, private keys and folders that `atoll down` has fetched are only uploaded if one of
+  the user's training or setup commands names them.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
 EXCLUSION_FILES = (INVITE, ORIGIN, *ENVIRONMENTS)
 """A folder that contains one of these names isn't uploaded (see `_is_excluded_folder`)."""
 ENV_FILE = re.compile(r"\.env(\..+)?")
+_PRIVATE_KEY = re.compile(rb"\s*-----BEGIN [A-Z ]*PRIVATE KEY-----")
 
 
 class PackedFolder(NamedTuple):
@@ -46,13 +47,10 @@ class PackedFolder(NamedTuple):
     """The `.env` files that were left out, so that the user can be told."""
 
 
-def pack_working_folder(
-    folder: Path, commands: str = "", private: Collection[Path] = ()
-) -> PackedFolder:
+def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
     """Pack `folder` for uploading. Raises SettingsError if it is too large.
 
     `commands` is the text of all training and setup commands, which is searched for file names.
-    The files in `private` are never uploaded.
     """
     ignored = _ignored_in(folder)
     named = {Path(word) for word in re.findall(r"[\w./-]+", commands)}
@@ -63,9 +61,11 @@ def pack_working_folder(
             is_uploaded = path in named  # even if Git ignores it
             if not is_uploaded:
                 withheld.append(path)
+        elif folder / path in ignored:
+            continue
         else:
-            is_uploaded = folder / path not in ignored
-        if is_uploaded and (folder / path).resolve() not in private:
+            is_uploaded = path in named or not _is_private_key(folder / path)
+        if is_uploaded:
             sizes[path] = (folder / path).lstat().st_size
     if sum(sizes.values()) > MAX_BYTES:
         raise SettingsError(
@@ -78,6 +78,14 @@ def pack_working_folder(
         for path in sorted(sizes):
             tar.add(folder / path, str(path), recursive=False, filter=_without_owner)
     return PackedFolder(packed.getvalue(), withheld)
+
+
+def _is_private_key(path: Path) -> bool:
+    """By its contents, because the key may be for a machine that isn't in this run."""
+    if path.is_symlink() or not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return _PRIVATE_KEY.match(file.read(64)) is not None
 
 
 def _ignored_in(root: Path) -> set[Path]:

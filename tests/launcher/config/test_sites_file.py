@@ -157,6 +157,14 @@ def test_env_files_only_travel_if_they_are_named() -> None:
     assert pack_working_folder(Path.cwd(), "source .env").withheld == [Path(".env.prod")]
 
 
+def test_private_keys_only_travel_if_they_are_named() -> None:
+    for name, kind in {"box.pem": "RSA PRIVATE KEY", "id": "OPENSSH PRIVATE KEY"}.items():
+        Path(name).write_text(f"-----BEGIN {kind}-----\n")
+    Path("ca.pem").write_text("-----BEGIN CERTIFICATE-----\n")
+    assert packed_names() == {"ca.pem"}
+    assert packed_names("ssh -i id git@host") == {"ca.pem", "id"}
+
+
 def test_corrections_become_the_job_table() -> None:
     table = job_table(["training=supervised", 'model = "Net"', "rows=30"])
     tables = {"run": {"run": "reef"}, "job": table, "launch": {"command": "train"}}

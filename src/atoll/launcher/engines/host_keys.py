@@ -31,19 +31,8 @@ class NewHostKey(NamedTuple):
 
 def ssh_config_for(ssh_args: Sequence[str]) -> dict[str, str]:
     """The user's SSH configuration for a destination, with lower-case keys."""
-    return dict(_settings_for(ssh_args))
-
-
-def identity_files(ssh_args: Sequence[str]) -> list[Path]:
-    """The private keys that the user's `ssh` would try for a destination."""
-    names = [value for key, value in _settings_for(ssh_args) if key == "identityfile"]
-    return [Path(name).expanduser().resolve() for name in names]
-
-
-def _settings_for(ssh_args: Sequence[str]) -> list[tuple[str, str]]:
-    """The keys and values that `ssh -G` prints. A key may appear several times."""
     lines = call(["ssh", "-T", "-G", *ssh_args]).stdout.splitlines()
-    return [(key, value) for key, _, value in (line.partition(" ") for line in lines)]
+    return {key: value for key, _, value in (line.partition(" ") for line in lines)}
 
 
 def known_lines(config: Mapping[str, str], *other_files: str) -> str:
