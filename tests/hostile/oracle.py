@@ -29,6 +29,8 @@ class Oracle:
     liar: str = ""
     typed: set[str] = field(default_factory=set)
     """The hosts and the store that the user has typed on this laptop."""
+    has_liar_keys: bool = False
+    """Whether the liar has been given the run's secret."""
     is_watching: bool = False
     breaches: list[str] = field(default_factory=list)
     _unwatched: set[int] = field(default_factory=set)
@@ -86,6 +88,7 @@ class Oracle:
 
     def sent(self, host: str, code: str, data: bytes) -> None:
         """Code for a machine, and its input, which may be the files that start a part."""
+        self.has_liar_keys |= host == self.liar and (b'"secret"' in data or b"keys/secret" in data)
         texts = [code]
         if "\nprepare_part " in code:
             files = unpacked(data)

@@ -270,14 +270,14 @@ class World:
         self.machines, self.has_store = copy.deepcopy(machines), case.has_store
         self._reset(files)
         self._save_status()
-        self.oracle.liar = case.liar
+        self.oracle.liar, self.oracle.has_liar_keys = case.liar, case.liar in ("a", "b")
         real_copy = machines["a"].parts["syncer"]["run.json"]
         secret = json.loads(real_copy)["records"]["secret"]
         for turn in case.turns:
             for lie in turn.lies:
                 self._lie(lie, case.liar, real_copy.replace(secret.encode(), b"f" * 43))
             self._type(turn)
-            if case.liar in ("c", "store"):
+            if not self.oracle.has_liar_keys:
                 self._check_keys(self.root / turn.laptop)
         self._clean_up(case)
 
