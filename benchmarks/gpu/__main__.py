@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import signal
 import sys
 from importlib.util import find_spec
@@ -15,13 +16,15 @@ PACKAGES = ("atoll", "torch", "transformers", "accelerate", "psutil")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="make bench-gpu", description=__doc__)
+    usage = "make bench-gpu [PARTS='PART ...'] [FLAGS='OPTION ...']"
+    parser = argparse.ArgumentParser(prog="make bench-gpu", usage=usage, description=__doc__)
     parser.add_argument(
         "parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; default: all"
     )
-    parser.add_argument("--only", nargs="+", default=[], metavar="CASE", help="run these cases")
+    only = "run these cases. A wrong name lists all of them"
+    parser.add_argument("--only", nargs="+", default=[], metavar="CASE", help=only)
     parser.add_argument("--small", action="store_true", help="tiny models, which a CPU can train")
-    parser.add_argument("--results", type=Path, default=RESULTS, metavar="FOLDER")
+    parser.add_argument("--results", type=Path, default=RESULTS, help="the folder to append to")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"there is no part {min(unknown)!r}: choose from {', '.join(PARTS)}")
@@ -40,7 +43,7 @@ def main() -> int:
     for part in options.parts or PARTS:
         {"works": works, "cost": cost, "recipe": recipe}[part].run(bench)
     if unknown := set(options.only) - set(bench.outcomes):
-        parser.error(f"these parts have no case {min(unknown)!r}")
+        parser.error(f"there is no case {min(unknown)!r}: choose from {shlex.join(bench.names)}")
     return int("failed" in bench.outcomes.values())
 
 

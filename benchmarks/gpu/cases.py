@@ -155,11 +155,14 @@ class Bench:
     results: Path
     only: Sequence[str] = ()
     """The names of the cases to run; all if it is empty."""
+    names: list[str] = field(default_factory=list)
+    """The names of all cases so far, whether or not they were chosen."""
     outcomes: dict[str, str] = field(default_factory=dict)
     """For each case so far: "passed", "failed" or "not run"."""
 
     def run(self, part: str, cases: Sequence[Case], at_once: int = 1) -> list[Result]:
         """Run some cases, and record each result as soon as it is known."""
+        self.names += [case.name for case in cases]
         cases = [case for case in cases if case.name in self.only or not self.only]
         size = "-small" if self.is_small else ""
         path = self.results / f"gpu_{part}-{_slug(self.hardware.gpu or 'cpu')}{size}.jsonl"
@@ -191,6 +194,7 @@ class Bench:
         for old in log.parent.glob(f"{log.stem}.*"):
             old.unlink()
         log.touch()
+        print(f"  {case.name}: started, with its log in {log}", flush=True)
         began_s, folder = time.monotonic(), Path(tempfile.mkdtemp(prefix="bench-gpu-"))
         space = Workspace(folder, log, self._environment(), began_s + case.limit_s, is_interrupted)
         outcome: Result = {"outcome": "passed"}

@@ -20,7 +20,7 @@ from atoll.common.protocol.passes import new_secret, public_key, sign
 from atoll.core.settings import SettingsError
 from atoll.launcher.catch_up import catch_up
 from atoll.launcher.config.allowlist import UntypedStoreError
-from atoll.launcher.config.launch_record import PartAt, Rescue
+from atoll.launcher.config.launch_record import LeftOff, PartAt, Rescue
 from atoll.launcher.config.lookup import invite_at
 from atoll.launcher.config.run_copy import RunCopy, next_copy
 from atoll.launcher.config.run_folder import RunFolder
@@ -155,6 +155,12 @@ def test_run_that_a_site_has_made_up_is_doubted_once_the_real_one_answers(laptop
     laptops.copies[A] = real
     with pytest.raises(SettingsError, match="Nothing proves either right: move second away"):
         laptops.catch_up(A, B)
+
+
+def test_copy_cannot_call_a_part_of_the_run_dropped(laptops: Laptops) -> None:
+    laptops.edit(A, left_off=(LeftOff("b", B),))
+    laptops.catch_up(A, B)
+    assert laptops.second.run_id and not laptops.second.record.left_off
 
 
 def test_address_from_a_copy_is_replaced_by_the_tunnel(laptops: Laptops) -> None:

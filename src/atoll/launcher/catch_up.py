@@ -147,8 +147,8 @@ def _take_over(found: FoundCopy, records: Records, folder: RunFolder) -> None:
     parts = _with_own_address(records, found, folder)
     # A copy can't make this computer forget a part that may still run, and cost money.
     unremoved = [*own.parts, *(part.part_at for part in own.left_off if not part.is_removed)]
-    forgotten = [LeftOff(*part) for part in unremoved if part not in parts]
-    left_off = {part.part_at: part for part in (*records.left_off, *forgotten)}
+    entries = (*records.left_off, *(LeftOff(*part) for part in unremoved))
+    left_off = {entry.part_at: entry for entry in entries if entry.part_at not in parts}
     records = structs.replace(records, parts=parts, left_off=tuple(left_off.values()))
     with folder.locked():
         folder.hide_from_git()

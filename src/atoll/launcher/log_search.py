@@ -36,6 +36,7 @@ from atoll.core.reasons import ENDED
 from atoll.core.states import INITIAL
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines import Engine
+from atoll.launcher.engines.answers import parsing
 from atoll.launcher.engines.calls import EngineError, last_line
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.found_run import FoundRun
@@ -152,8 +153,9 @@ class LogSearch:
             self.say("asking the syncer for the model")
             syncer = msgspec.structs.replace(syncer, keeps_serving=True)
             engine.stop(SYNCER)
-            engine.prepare(syncer, work=None)
-            engine.start(syncer)
+            with parsing("a syncer's part.json"):  # its `options` may have any shape
+                engine.prepare(syncer, work=None)
+                engine.start(syncer)
         # This opens a tunnel if one is needed. The watcher polls the syncer for the run's status.
         watcher = self.stack.enter_context(self.run.open_watcher(invite))
         poll = self._await_answer(watcher, engine)

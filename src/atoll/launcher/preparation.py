@@ -282,7 +282,7 @@ class Preparation:
                 self._say(name, what)
 
     def _pack_working_folder(self) -> bytes:
-        """Pack the working folder, and tell the user which `.env` files are left out."""
+        """Pack the working folder, and tell the user which secret files are left out."""
         file = self._request.file  # a syncer's part may have a setup that came from its machine
         commands = " ".join(f"{each.setup} {each.command}" for each in (file.syncer, *file.sites))
         work = pack_working_folder(Path.cwd(), commands)

@@ -35,7 +35,11 @@ ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
 EXCLUSION_FILES = (INVITE, ORIGIN, *ENVIRONMENTS)
 """A folder that contains one of these names isn't uploaded (see `_is_excluded_folder`)."""
 ENV_FILE = re.compile(r"\.env(\..+)?")
-_PRIVATE_KEY = re.compile(rb"\s*-----BEGIN [A-Z ]*PRIVATE KEY-----")
+_PRIVATE_KEY = re.compile(
+    rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY[A-Z ]*-----[\s\\]|PuTTY-User-Key-File-"
+)
+MAX_KEY_BYTES = 1 << 15
+"""A larger file is taken for data, even if there is a key in it."""
 
 
 class PackedFolder(NamedTuple):
@@ -44,7 +48,7 @@ class PackedFolder(NamedTuple):
     packed: bytes
     """The contents of a .tgz file."""
     withheld: list[Path]
-    """The `.env` files that were left out, so that the user can be told."""
+    """The `.env` files and keys that were left out, so that the user can be told."""
 
 
 def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
@@ -57,15 +61,12 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
     sizes: dict[Path, int] = {}  # of the files to upload
     withheld = []
     for path in _files_in(folder, skipped_folders=ignored, named=named):
-        if ENV_FILE.fullmatch(path.name):
-            is_uploaded = path in named  # even if Git ignores it
-            if not is_uploaded:
-                withheld.append(path)
-        elif folder / path in ignored:
+        is_env_file = bool(ENV_FILE.fullmatch(path.name))  # it can be named even if Git ignores it
+        if folder / path in ignored and not is_env_file:
             continue
+        if path not in named and (is_env_file or _has_private_key(folder / path)):
+            withheld.append(path)
         else:
-            is_uploaded = path in named or not _is_private_key(folder / path)
-        if is_uploaded:
             sizes[path] = (folder / path).lstat().st_size
     if sum(sizes.values()) > MAX_BYTES:
         raise SettingsError(
@@ -80,12 +81,10 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
     return PackedFolder(packed.getvalue(), withheld)
 
 
-def _is_private_key(path: Path) -> bool:
+def _has_private_key(path: Path) -> bool:
     """By its contents, because the key may be for a machine that isn't in this run."""
-    if path.is_symlink() or not path.is_file():
-        return False
-    with path.open("rb") as file:
-        return _PRIVATE_KEY.match(file.read(64)) is not None
+    is_small = not path.is_symlink() and path.is_file() and path.stat().st_size < MAX_KEY_BYTES
+    return is_small and _PRIVATE_KEY.search(path.read_bytes()) is not None
 
 
 def _ignored_in(root: Path) -> set[Path]:

@@ -159,7 +159,7 @@ def test_env_files_only_travel_if_they_are_named() -> None:
 
 def test_private_keys_only_travel_if_they_are_named() -> None:
     for name, kind in {"box.pem": "RSA PRIVATE KEY", "id": "OPENSSH PRIVATE KEY"}.items():
-        Path(name).write_text(f"-----BEGIN {kind}-----\n")
+        Path(name).write_text(f"# for the box\n-----BEGIN {kind}-----\nAAAA")
     Path("ca.pem").write_text("-----BEGIN CERTIFICATE-----\n")
     assert packed_names() == {"ca.pem"}
     assert packed_names("ssh -i id git@host") == {"ca.pem", "id"}

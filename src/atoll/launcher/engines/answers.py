@@ -64,7 +64,7 @@ def _bad_answer(what: str, answer: object) -> EngineError:
 
 @contextmanager
 def parsing(what: str) -> Iterator[None]:
-    """For code that walks through a cluster's JSON, which may have any shape."""
+    """For code that walks through JSON from a machine, which may have any shape."""
     try:
         yield
     except EngineError:
@@ -116,8 +116,8 @@ def files_in(listing: bytes) -> list[PartFile]:
 
 def _stays_inside(path: bytes) -> bool:
     """Whether a path is a plain relative one, which can't lead out of its folder."""
-    names = path.split(b"/")
-    return {b"", b".", b".."}.isdisjoint(names) and len(names) < 500  # `mkdir` is recursive
+    is_short = len(path) < 1000  # deeper folders break `mkdir`, and then Git in the user's project
+    return is_short and {b"", b".", b".."}.isdisjoint(path.split(b"/"))
 
 
 def leftovers_in(answer: bytes) -> list[Leftover]:
