@@ -349,7 +349,7 @@ def test_only_the_syncer_and_its_standbys_get_the_keys(
     for name, on in run.record.parts:
         (root / on.removeprefix("ssh://") / ".atoll/reef" / name).mkdir(parents=True)
     known: Any = SimpleNamespace(parts=parts)
-    leave_copies(LaunchRequest(file, run), known, Places("reef", run), print)
+    leave_copies(LaunchRequest(file, run), known, Places("reef", run), lambda *_: None)
     copies = {host: next((root / host).rglob("run.json")).read_text() for host in "ab"}
     assert [host for host in "ab" if run.own_secret().reveal() in copies[host]] == [*holders]
 
