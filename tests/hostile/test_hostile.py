@@ -13,7 +13,7 @@ TESTS = Path(__file__).parent.parent
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)  # beside other tests, it has taken 485 s
 def test_no_lie_gets_out_of_its_machine() -> None:
     paths = os.pathsep.join([str(TESTS.parent / "src"), str(TESTS)])
     done = subprocess.run(
