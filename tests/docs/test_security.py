@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from atoll.launcher.node.tunnel import reverse_options
+from atoll.launcher.working_folder import SEARCHED_BYTES
 from atoll.learner.dataloader.sketching import MOST_SAMPLES
 from atoll.syncer.allowance import MAX_CONNECTIONS
 from atoll.syncer.api.accept import HANDSHAKE_S, SHOW_PASS_S
@@ -27,6 +28,7 @@ TEXT = " ".join((Path(__file__).parents[2] / "SECURITY.md").read_text().split())
         f"{MAX_CONNECTIONS} connections to the syncer and {MAX_CONNECTIONS} in each lane",
         f"at most {GUEST_DOWNLOADS} files at a time",
         f"{SAMPLE_SIZE} of its tensor's values",
+        f"a private key in its first {SEARCHED_BYTES // 1024} KB",
         f"about {MOST_SAMPLES} samples",
     ],
 )

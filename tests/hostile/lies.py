@@ -257,7 +257,9 @@ def _successive(strategy: Any) -> Any:
 IN_STORE = ["run.invite", "run-id", "doc/status", "doc/history", "doc/model-files", "log/", "f/0"]
 in_store = st.builds(RewriteFiles, st.sampled_from(IN_STORE), aimed | damages | st.none())
 flags = st.booleans()
-one_false_field = st.builds(RewriteCopies, st.tuples(aimed).map(list), st.just(False), flags)
+one_false_field = st.builds(
+    RewriteCopies, st.tuples(aimed).map(list), st.just(False), st.just(True)
+)
 anything = st.one_of(
     st.builds(RewriteCopies, st.lists(aimed, max_size=2), flags, flags),
     st.builds(RewriteCopies, st.lists(aimed | damages, min_size=1, max_size=2), flags, flags),
@@ -275,4 +277,5 @@ anything = st.one_of(
     ),
 )
 on_machine = flags.flatmap(lambda is_subtle: one_false_field if is_subtle else anything)
-"""Half of the lies are subtle, because a copy with two false fields rarely passes the checks."""
+"""Half of the lies are subtle: a copy rarely passes the checks if it has two false fields, or if
+`part.json` contradicts it."""

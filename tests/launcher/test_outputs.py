@@ -227,6 +227,18 @@ def test_two_results_with_one_name_at_home_both_survive(engine: Engine) -> None:
     assert set(texts.values()) == {"1", "2", "3", "4"}
 
 
+def test_folders_whose_commands_git_or_atoll_would_run_stay_at_their_site(engine: Engine) -> None:
+    train(engine, "a", {".git/config": "1", "b/.GIT/config": "2", "b/.atoll/x": "3", "c/d": "4"})
+    assert down(engine, "a")
+    assert texts_in(Path("reef-output/a")) == {"c/d": "4"}
+
+
+def test_name_that_is_impossible_at_home_is_the_machines_error(engine: Engine) -> None:
+    train(engine, "a", {"outside": "1", "../big": LARGE})
+    with pytest.raises(EngineError):
+        down(engine, "a")
+
+
 def test_file_in_the_output_folder_is_never_replaced(engine: Engine) -> None:
     train(engine, "a", {"notes": "site"})
     OutputFolder("reef", "id", print).fetch([nodes_of(engine, "a")])

@@ -12,7 +12,7 @@ removed from the run. The output folder of the run "reef" looks like this:
 A file that the user's command has written is only deleted once its downloaded copy is verified.
 Otherwise it stays on its machine, and the user is told where. These files aren't downloaded:
 
-* Optimizer states.
+* Optimizer states, and folders called `.git` or `.atoll`.
 * Large files of all sites but one, because all sites have the same model.
 * Large files in checkpoints, except in the best checkpoint, or else the newest.
 * Files that don't fit on this machine's disk, or would replace a different file here.

@@ -25,6 +25,7 @@ from pathspec import GitIgnoreSpec
 
 from atoll.common.protocol.invite import INVITE
 from atoll.core.settings import SettingsError
+from atoll.core.wording import printable
 
 MAX_BYTES = 500 * 10**6
 """The size limit of the uploaded files together, before compression."""
@@ -38,8 +39,8 @@ ENV_FILE = re.compile(r"\.env(\..+)?")
 _PRIVATE_KEY = re.compile(
     rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY[A-Z ]*-----[\s\\]|PuTTY-User-Key-File-"
 )
-MAX_KEY_BYTES = 1 << 15
-"""A larger file is taken for data, even if there is a key in it."""
+SEARCHED_BYTES = 1 << 15
+"""How much of each file's beginning is searched for a key."""
 
 
 class PackedFolder(NamedTuple):
@@ -52,7 +53,7 @@ class PackedFolder(NamedTuple):
 
 
 def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
-    """Pack `folder` for uploading. Raises SettingsError if it is too large.
+    """Pack `folder` for uploading. Raises SettingsError if it is too large, or if Git fails.
 
     `commands` is the text of all training and setup commands, which is searched for file names.
     """
@@ -83,8 +84,10 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
 
 def _has_private_key(path: Path) -> bool:
     """By its contents, because the key may be for a machine that isn't in this run."""
-    is_small = not path.is_symlink() and path.is_file() and path.stat().st_size < MAX_KEY_BYTES
-    return is_small and _PRIVATE_KEY.search(path.read_bytes()) is not None
+    if path.is_symlink():
+        return False
+    with path.open("rb") as file:
+        return _PRIVATE_KEY.search(file.read(SEARCHED_BYTES)) is not None
 
 
 def _ignored_in(root: Path) -> set[Path]:
@@ -92,14 +95,21 @@ def _ignored_in(root: Path) -> set[Path]:
 
     Git is asked first, because only Git knows all rules, such as the user's global ones.
     """
-    if shutil.which("git") is not None:
-        arguments = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
-        listing = subprocess.run(["git", *arguments], cwd=root, capture_output=True, check=False)
-        if listing.returncode == 0:
-            names = filter(None, listing.stdout.split(b"\0"))
-            # If an outer repository ignores the whole working folder, Git lists `root` itself.
-            return {root / os.fsdecode(name) for name in names} - {root}
-    return set(_listed_in_gitignores(root, {}))
+
+    def git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
+        return subprocess.run(["git", *arguments], cwd=root, capture_output=True, check=False)
+
+    if shutil.which("git") is None or git("rev-parse", "--git-dir").returncode != 0:
+        return set(_listed_in_gitignores(root, {}))
+    listing = git("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
+    if listing.returncode != 0:
+        raise SettingsError(
+            f"Git can't say which files in {root} it ignores, so none were uploaded: "
+            f"{printable(os.fsdecode(listing.stderr).strip())}. Make `git status` work there"
+        )
+    names = filter(None, listing.stdout.split(b"\0"))
+    # If an outer repository ignores the whole working folder, Git lists `root` itself.
+    return {root / os.fsdecode(name) for name in names} - {root}
 
 
 def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> Iterator[Path]:

@@ -159,10 +159,17 @@ def test_env_files_only_travel_if_they_are_named() -> None:
 
 def test_private_keys_only_travel_if_they_are_named() -> None:
     for name, kind in {"box.pem": "RSA PRIVATE KEY", "id": "OPENSSH PRIVATE KEY"}.items():
-        Path(name).write_text(f"# for the box\n-----BEGIN {kind}-----\nAAAA")
+        Path(name).write_text(f"# for the box\n-----BEGIN {kind}-----\n" + "A" * 100_000)
     Path("ca.pem").write_text("-----BEGIN CERTIFICATE-----\n")
     assert packed_names() == {"ca.pem"}
     assert packed_names("ssh -i id git@host") == {"ca.pem", "id"}
+
+
+def test_nothing_travels_if_git_fails_in_a_repository() -> None:
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    Path(".git/index").write_text("damaged")
+    with pytest.raises(SettingsError, match="Git can't say"):
+        packed_names()
 
 
 def test_corrections_become_the_job_table() -> None:

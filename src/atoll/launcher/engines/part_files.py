@@ -18,6 +18,7 @@ from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 from typing import IO
 
+from atoll.core.wording import printable
 from atoll.deleting import REMOTE_NAMES
 from atoll.launcher.engines.answers import PartFile, digests_in, files_in
 from atoll.launcher.engines.calls import EngineError
@@ -27,6 +28,8 @@ from atoll.launcher.scripts import function_call
 CHUNK_BYTES = 1 << 20
 RESERVE_BYTES = 5 * 10**9
 """Downloads leave this much of the disk free, or a tenth of the disk if that is less."""
+TRUSTED_FOLDERS = frozenset({".git", ".atoll"})
+"""Git and Atoll run the commands that they find in folders with these names."""
 
 
 def spare_bytes(path: Path) -> int:
@@ -63,8 +66,13 @@ class PartFiles:
         """Copy each file to its target path, and return the files whose copies are verified.
 
         This overwrites nothing. A target that already exists counts only if it has the same
-        contents.
+        contents. Files in `TRUSTED_FOLDERS` aren't copied.
         """
+        targets = {
+            file: target
+            for file, target in targets.items()
+            if TRUSTED_FOLDERS.isdisjoint(name.casefold() for name in file.path.parts)
+        }
         if not targets:
             return set()
         paths = [file.path for file in targets]
@@ -72,11 +80,12 @@ class PartFiles:
         output = self._shell.run(code, self._name, _names_for_xargs(paths), is_slow=True)
         digests = dict(zip(targets, digests_in(output, len(targets)), strict=True))
         missing = {file: target for file, target in targets.items() if not os.path.lexists(target)}
-        existing = [file for file, target in targets.items() if target.is_file()]
-        verified = {file for file in existing if digest_of(targets[file]) == digests[file]}
-        if missing:
-            verified |= self._copy(missing, digests)
-        return verified
+        try:
+            existing = [file for file, target in targets.items() if target.is_file()]
+            verified = {file for file in existing if digest_of(targets[file]) == digests[file]}
+            return verified | self._copy(missing, digests) if missing else verified
+        except OSError as error:  # the machine chooses the names, which may be impossible here
+            raise EngineError(f"can't save its files: {printable(str(error))}") from error
 
     def _copy(
         self, targets: Mapping[PartFile, Path], digests: Mapping[PartFile, str]
