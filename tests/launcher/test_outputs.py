@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import shutil
 import sys
 from pathlib import Path
@@ -273,3 +274,11 @@ def test_each_run_has_its_own_output_folder_which_is_not_sent_to_sites(engine: E
     assert texts_in(Path("reef-output-2")) == {"a.log": "second"}
     prepare(engine, "a", setup="")
     assert texts_in(Path.home() / ".atoll/reef/a/work") == {"train.py": "train()"}
+
+
+def test_advice_copies_the_leftovers_to_a_folder_outside_the_project(engine: Engine) -> None:
+    box = engine_at("ssh://me@box", "reef", typed("unused", "ssh://me@box"))
+    script = f'scp() {{ mkdir "${{@: -1}}"; }}; {box.copy_command("/disk/a b")}'
+    subprocess.run(["bash", "-c", script], check=True)
+    assert [*Path().iterdir()] == [Path("train.py")]
+    assert (Path.home() / "atoll-leftovers/reef-on-box").is_dir()

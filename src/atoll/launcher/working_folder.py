@@ -95,13 +95,11 @@ def _ignored_in(root: Path) -> set[Path]:
 
     Git is asked first, because only Git knows all rules, such as the user's global ones.
     """
-
-    def git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
-        return subprocess.run(["git", *arguments], cwd=root, capture_output=True, check=False)
-
-    if shutil.which("git") is None or git("rev-parse", "--git-dir").returncode != 0:
+    is_in_repository = any((folder / ".git").exists() for folder in (root, *root.parents))
+    if not is_in_repository or shutil.which("git") is None:
         return set(_listed_in_gitignores(root, {}))
-    listing = git("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
+    arguments = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
+    listing = subprocess.run(["git", *arguments], cwd=root, capture_output=True, check=False)
     if listing.returncode != 0:
         raise SettingsError(
             f"Git can't say which files in {root} it ignores, so none were uploaded: "

@@ -14,7 +14,7 @@ import random
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from shlex import join
+from shlex import join, quote
 
 from atoll.core.wording import printable
 from atoll.deleting import PACKAGES, REMOTE_NAMES
@@ -108,8 +108,10 @@ class ShellEngine(Engine):
         if not login or len(self._shells) > 1:  # the folder is local, or on several machines
             return ""
         scp_options = ["-P" if word == "-p" else word for word in options]
-        target = f"{self.run}-left-on-{login.rpartition('@')[2]}"  # not among the user's files
-        return join(["scp", "-r", *scp_options, f"{login}:{folder}", target])
+        copy = join(["scp", "-r", *scp_options, f"{login}:{folder}"])
+        name = quote(f"{self.run}-on-{login.rpartition('@')[2]}")
+        # Not into the project: there, Atoll and Git would take it for one of the user's folders.
+        return f"mkdir -p ~/atoll-leftovers && {copy} ~/atoll-leftovers/{name}"
 
     def logs(self, name: str, num_lines: int) -> str:
         code = function_call("folders.sh", "print_log", num_lines)
