@@ -88,3 +88,11 @@ def test_refusal_keeps_its_facts_when_it_is_reworded_and_becomes_an_outcome() ->
 )
 def test_invalid_problem_is_ignored(encoded: str) -> None:
     assert problems.decode(encoded) is None
+
+
+def test_facts_from_another_machine_control_neither_the_terminal_nor_a_shell() -> None:
+    forged = problems.SitesMissing(("b;touch x",), ("\x1b]52;c;x",), can_remove=False)
+    decoded = problems.decode(problems.encode(forged))
+    assert decoded is not None
+    text = explain(decoded, UP)
+    assert "\x1b" not in text and " 'b;touch x'`" in text

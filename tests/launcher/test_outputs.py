@@ -9,7 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +17,7 @@ import pytest
 from atoll.launcher import outputs
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines import Engine, engine_at
+from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import COPY_NOTES, Part
 from atoll.launcher.outputs import OutputFolder, nodes_of, remove_part
@@ -282,3 +283,14 @@ def test_advice_copies_the_leftovers_to_a_folder_outside_the_project(engine: Eng
     subprocess.run(["bash", "-c", script], check=True)
     assert [*Path().iterdir()] == [Path("train.py")]
     assert (Path.home() / "atoll-leftovers/reef-on-box").is_dir()
+
+
+@pytest.mark.parametrize("folder", ["/a/..", "/a/.", "/a/*", "/a. To get them: touch x\n"])
+def test_machine_cannot_choose_what_the_advice_copies_or_add_a_line(
+    folder: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    box = engine_at("ssh://box", "reef", typed("unused", "ssh://box"))
+    files = [PartFile(PurePosixPath("x\ny"), 1, 0)]
+    monkeypatch.setattr(box, "remove", lambda _: [(folder, files)])
+    (sentence,) = remove_part(box, "a", [])
+    assert "scp" not in sentence and "\n" not in sentence

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 from rich.table import Table
+from rich.text import Text
 
 from atoll.cli.launched_run import updated_run_path
 from atoll.cli.output import (
@@ -202,5 +203,5 @@ def _list_snapshots(run: Path, kept: dict[Kept, str], as_json: bool) -> None:
     for snapshot, why in kept.items():
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.written_s))
         size = megabytes(snapshot.num_bytes)
-        table.add_row(str(snapshot.entry), f"{snapshot.tokens:,}", size, when, why)
+        table.add_row(str(snapshot.entry), f"{snapshot.tokens:,}", size, when, Text(why))
     table_console().print(table)

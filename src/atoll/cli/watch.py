@@ -223,5 +223,5 @@ def _site_table(status: Status) -> Table:
         tokens, step_time = f"{learner['tokens']:,}", f"{learner['step_s']:.2f}"
         share = f"{account.share_of(name):.0%}" if name in account.sites else ""
         loss = f"{learner['figures']['loss']:.3f}" if "loss" in learner["figures"] else ""
-        table.add_row(name, state, str(learner["step"]), tokens, step_time, loss, share)
+        table.add_row(Text(name), state, str(learner["step"]), tokens, step_time, loss, share)
     return table

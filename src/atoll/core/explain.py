@@ -9,6 +9,7 @@ The result is only for people: no code reads it.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from shlex import join, quote
 from typing import Literal, assert_never
 
 from atoll.core import problems
@@ -99,7 +100,8 @@ def explain(problem: problems.Problem, to: Audience) -> str:
                 f"--steps {first_steps + second_steps} --data non-iid"
             )
         case problems.SitesMissing(sites, labels, can_remove):
-            logs = to.choose(up=f"`atoll logs {to.run} {sites[0]}`", by_hand="the site's log")
+            command = join(["atoll", "logs", to.run, sites[0]])
+            logs = to.choose(up=f"`{command}`", by_hand="the site's log")
             fix = f". If a site isn't coming back: {_remove(sites[0], to)}" if can_remove else ""
             return (
                 f"missing {enumerated(labels)}. If a site's machine is running, check {logs}. "
@@ -133,8 +135,8 @@ def explain(problem: problems.Problem, to: Audience) -> str:
             fix = to.choose(
                 up="if it should come back, add --reinvite with its name. If it was revoked from "
                 "another machine, first revoke it on this one too",
-                by_hand=f"ask for a new one: `atoll invite {to.run} NAME` on the machine that "
-                "created the run, or `atoll up` again if that started this site",
+                by_hand=f"ask for a new one: `atoll invite {quote(to.run)} NAME` on the machine "
+                "that created the run, or `atoll up` again if that started this site",
             )
             return f"{why}; {fix}"
         case problems.ModelMismatch(difference):
@@ -177,7 +179,8 @@ def _allow_duplicate_work(to: Audience) -> str:
 
 def _remove(site: str, to: Audience) -> str:
     """How to remove a site from the run."""
-    return to.choose(up=f"{to.repeat} without {site}", by_hand=f"atoll remove {to.run} {site}")
+    command = join(["atoll", "remove", to.run, site])
+    return to.choose(up=f"{to.repeat} without {site}", by_hand=command)
 
 
 def _restart_sites(to: Audience) -> str:

@@ -24,6 +24,8 @@ import json
 from dataclasses import asdict, dataclass, fields
 from typing import get_args
 
+from atoll.core.wording import printable
+
 # ---------------------------------------------------------------- why the syncer refuses a site
 
 
@@ -247,7 +249,9 @@ def _checked(value: object, annotation: str) -> object:
     that is negative or huge, or an empty list.
     """
     match annotation, value:
-        case ("str", str()) | ("bool", bool()):
+        case "str", str(text):
+            return printable(text)
+        case "bool", bool():
             return value
         case ("int", int(number)) | ("float", int(number) | float(number)) if (
             0 <= number <= LARGEST_FACT

@@ -35,7 +35,6 @@ from itertools import count
 from pathlib import Path, PurePosixPath
 
 from atoll.common.store.disk import write_whole
-from atoll.core.wording import printable
 from atoll.deleting import delete_file
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import PartFile
@@ -58,6 +57,8 @@ OPTIMIZER_STATE = re.compile(
 """Matches the optimizer states of transformers, accelerate, FSDP and DeepSpeed."""
 CHECKPOINT = re.compile(r"(checkpoint|step|epoch)[-_]\d+")
 """Matches the name of a checkpoint's folder."""
+PLAIN_PATH = re.compile(r"(?!.*\.\.)[\w@+./-]*\w", re.ASCII)
+"""Matches a path that means nothing special to a shell or to `scp`."""
 TRAINER_STATE = "trainer_state.json"
 """The file in which Hugging Face's Trainer names its best checkpoint."""
 
@@ -130,14 +131,19 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
 
 def _describe_leftovers(engine: Engine, folder: str, files: Collection[PartFile]) -> str:
     """A sentence that tells the user which files remain in a folder, and how to get them."""
-    largest = printable(str(max(files, key=lambda file: file.num_bytes).path))
+    largest = _shown(str(max(files, key=lambda file: file.num_bytes).path))
     what = f"{largest} and {len(files) - 1} more" if len(files) > 1 else largest
-    sentence = f"left {what} ({_format_size(files)} in all) in {folder} on {engine.on}"
+    sentence = f"left {what} ({_format_size(files)} in all) in {_shown(folder)} on {engine.on}"
     if any(CHECKPOINT.search(str(file.path)) for file in files):
         sentence += ". You only need these to resume from one of the trainer's own checkpoints"
-    if command := engine.copy_command(folder):
+    if PLAIN_PATH.fullmatch(folder) and (command := engine.copy_command(folder)):
         sentence += f". To get them: {command}"
     return sentence
+
+
+def _shown(path: str) -> str:
+    """A path from a machine, in a form that can't pass for another line of the output."""
+    return path if PLAIN_PATH.fullmatch(path) else ascii(path)
 
 
 def _group_of(path: PurePosixPath) -> PurePosixPath:

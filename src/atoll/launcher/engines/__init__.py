@@ -30,7 +30,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.allowlist import site_options_for, syncer_place_beside
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import is_place
-from atoll.launcher.engines.answers import Leftover, checked_states, syncer_in
+from atoll.launcher.engines.answers import Leftover, checked_states, parsing, syncer_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.node.part import Part, PartState, SshTunnel
@@ -123,7 +123,9 @@ class Engine(ABC):
 
     def states(self) -> dict[str, PartState]:
         """The state of each part here whose run has this name, even if it is only prepared."""
-        return checked_states(self.fetch_raw_states())
+        states = self.fetch_raw_states()
+        with parsing("a list of parts"):
+            return checked_states(states)
 
     @abstractmethod
     def fetch_raw_states(self) -> dict[str, PartState]:

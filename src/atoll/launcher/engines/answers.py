@@ -121,7 +121,7 @@ def _stays_inside(path: bytes) -> bool:
 
 
 def leftovers_in(answer: bytes) -> list[Leftover]:
-    """Parse the output of `delete_part` in `deleting.sh`. The folder's path is only displayed."""
+    """Parse the output of `delete_part` in `deleting.sh`."""
     folder, _, listing = answer.partition(b"\0")
     files = files_in(listing)
     return [Leftover(printable(os.fsdecode(folder)), files)] if files else []

@@ -146,10 +146,10 @@ class Kubernetes(Engine):
                 )
             for number, offset in enumerate(range(0, len(work), CHUNK_BYTES)):
                 chunk = {f"work-{number}": work[offset : offset + CHUNK_BYTES]}
-                items.append(self._manifests.secret(part, f"-{number}", chunk))
+                items.append(self._manifests.secret(part, f".work-{number}", chunk))
             # An earlier upload may have had more chunks, so delete all of them first.
             prefix = self._manifests.object_name(part.name)
-            old = [f"{prefix}-{number}" for number in range(NUM_CHUNKS)]
+            old = [f"{prefix}.work-{number}" for number in range(NUM_CHUNKS)]
             self._call("delete", "secrets", "--ignore-not-found", *old)
         self._apply(items)
 

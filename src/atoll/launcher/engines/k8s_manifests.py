@@ -99,7 +99,8 @@ class Manifests:
         """The spec of the part's pods, with the user's `options` merged in."""
         settings = part.table
         name = self.object_name(part.name)
-        chunks = [{"name": f"{name}-{number}", "optional": True} for number in range(NUM_CHUNKS)]
+        # No part's name has a dot. NAME-2 could be another site.
+        chunks = [{"name": f"{name}.work-{n}", "optional": True} for n in range(NUM_CHUNKS)]
         secrets = [{"secret": secret} for secret in ({"name": name}, *chunks)]
         has_volume = _needs_volume(part)
         disk = {"persistentVolumeClaim": {"claimName": name}} if has_volume else {"emptyDir": {}}

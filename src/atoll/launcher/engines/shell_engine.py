@@ -111,7 +111,7 @@ class ShellEngine(Engine):
         copy = join(["scp", "-r", *scp_options, f"{login}:{folder}"])
         name = quote(f"{self.run}-on-{login.rpartition('@')[2]}")
         # Not into the project: there, Atoll and Git would take it for one of the user's folders.
-        return f"mkdir -p ~/atoll-leftovers && {copy} ~/atoll-leftovers/{name}"
+        return f"mkdir -p ~/atoll-leftovers; {copy} ~/atoll-leftovers/{name}"
 
     def logs(self, name: str, num_lines: int) -> str:
         code = function_call("folders.sh", "print_log", num_lines)
