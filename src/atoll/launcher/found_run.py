@@ -102,7 +102,7 @@ class FoundRun:
         The run's folder lists a part as *left off* once the user no longer names its place. Such
         places are no longer in the run, so their silence is no error.
         """
-        left_off = {part.part_at for part in self.folder.record.left_off}
+        left_off = {part.part_at for part in self.folder.record.left_off if not part.is_removed}
         gone = {
             part.place
             for part in self._recorded
@@ -130,7 +130,7 @@ class FoundRun:
         """Where parts don't count as this run's. If a machine has lied, they may be after all."""
         # Places that share a home directory see each other's parts.
         own = {(name, state.stamp) for name, state in self.states().items()}
-        left_off = {part.part_at for part in self.folder.record.left_off}
+        left_off = {part.part_at for part in self.folder.record.left_off if not part.is_removed}
         foreign = (
             part.place
             for part, state in self._foreign_parts.items()

@@ -202,9 +202,9 @@ class PlaceSurvey:
             new_place = dict(self.recorded).get(part.name, "")
             successor = self.own_part(part.name, new_place)
             # If the part's new place shows the same files, the two places share a disk. Removing
-            # the old part would then delete the files of its successor.
+            # the old part would then delete the files of its successor, unless those are discarded.
             shares_folder = successor is not None and successor.stamp == state.stamp
-            if not shares_folder:
+            if not (shares_folder and output):
                 nodes = nodes_of(engine, part.name) if output and part.name != SYNCER else None
                 if output and nodes:
                     output.fetch([nodes])

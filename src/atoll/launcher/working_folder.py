@@ -58,7 +58,7 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
     `commands` is the text of all training and setup commands, which is searched for file names.
     """
     ignored = _ignored_in(folder)
-    named = {Path(word) for word in re.findall(r"[\w./-]+", commands)}
+    named = {Path(word.strip("'\"`)]")) for word in re.split(r"[\s=:,;&|<>(\[]+", commands)}
     sizes: dict[Path, int] = {}  # of the files to upload
     withheld = []
     for path in _files_in(folder, skipped_folders=ignored, named=named):

@@ -157,4 +157,5 @@ def test_two_runs_that_draw_the_same_port_get_different_ones(
         ports.append(free_port())
     assert ports[0] != ports[1]
     assert free_port(ports[0]) == ports[0]
+    assert free_port(11_434) != 11_434
     socket.create_server((LOOPBACK, ports[0])).close()

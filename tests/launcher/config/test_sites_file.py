@@ -157,6 +157,13 @@ def test_env_files_only_travel_if_they_are_named() -> None:
     assert pack_working_folder(Path.cwd(), "source .env").withheld == [Path(".env.prod")]
 
 
+@pytest.mark.parametrize("name", ["conf/${STAGE}.env", "*.env", "$(hostname).env", '"$A".env'])
+def test_end_of_another_name_does_not_name_the_env_file(name: str) -> None:
+    Path(".env").touch()
+    assert not packed_names(f"source {name}; train")
+    assert packed_names("export $(cat '.env')") == {".env"}
+
+
 def test_private_keys_only_travel_if_they_are_named() -> None:
     for name, kind in {"box.pem": "RSA PRIVATE KEY", "id": "OPENSSH PRIVATE KEY"}.items():
         Path(name).write_text(f"# for the box\n-----BEGIN {kind}-----\n" + "A" * 100_000)

@@ -9,20 +9,24 @@ from contextlib import suppress
 from atoll.core.settings import SettingsError
 
 LOOPBACK = "127.0.0.1"
+PORTS = range(20_000, 32_000)
 
 
 def free_port(wanted: int = 0) -> int:
     """Return a free port on this machine: `wanted` if it is free, or else a random port.
 
+    Only one of `PORTS` can be wanted. Otherwise a machine could ask for a tunnel at a port to which
+    the user's other programs connect.
+
     Some seconds pass before the caller listens on the port. To keep a random port free until then,
     it is below 32768, where the system doesn't pick ports for outgoing connections, and it is
     reserved against other calls of this function for a minute.
     """
-    if wanted:
+    if wanted in PORTS:
         with suppress(OSError), socket.create_server((LOOPBACK, wanted)):
             return wanted
     for _ in range(100):
-        port = 20_000 + secrets.randbelow(12_000)
+        port = secrets.choice(PORTS)
         with suppress(OSError):
             _reserve(port)
             return port
