@@ -8,7 +8,7 @@ was made and where it is, so that a repeated `atoll down` doesn't download the m
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -69,7 +69,6 @@ def save_model(
     out = options.out or next(path for path in default_paths if not path.exists())
     say(f"downloading the model to {out}")
     write_verified(out, parameters, options.base, options.partial)
-    parameters = replace(parameters, run=run.name)  # a machine could name another run
     receipt = write_note(out, parameters, export_key, run.folder.run_ids, account)
     output.save(RECEIPT, receipt)
     return out

@@ -79,6 +79,8 @@ def found_model(
             # empty disk.
             read = partial(_read_copy, run, invite.run_id if invite else None, fp32, stack)
             parameters = _from_newest_copy(run, log, read, say)
+        if parameters is not None:  # a machine could give the run any name
+            parameters = replace(parameters, run=run.name)
         yield FoundModel(parameters, log.past, log.error)
 
 

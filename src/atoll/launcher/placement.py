@@ -204,7 +204,13 @@ class PlaceSurvey:
             # If the part's new place shows the same files, the two places share a disk. Removing
             # the old part would then delete the files of its successor, unless those are discarded.
             shares_folder = successor is not None and successor.stamp == state.stamp
-            if not (shares_folder and output):
+            if shares_folder and output:
+                command = self.folder.clearing_command(engine.run, part.on)
+                shared = (
+                    f"{part.name}'s files stay on {part.on}, because {new_place} shows them"
+                )
+                sentences = [f"{shared}. If those two share no disk, clear it later: {command}"]
+            else:
                 nodes = nodes_of(engine, part.name) if output and part.name != SYNCER else None
                 if output and nodes:
                     output.fetch([nodes])

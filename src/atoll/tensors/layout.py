@@ -188,6 +188,8 @@ class Layout:
     def check(self) -> None:
         """Raise ValueError unless every row is in exactly one fragment, without gaps."""
         _require(self.tile_numel > 0 and not self.tile_numel % ALIGN, "the size of its tiles")
+        texts = (*self.frozen_digests, *self.frozen_digests.values())
+        _require(all(isinstance(each, str) for each in texts), "the digests of its frozen tensors")
         self._check_rows()
         self._check_fragments()
 

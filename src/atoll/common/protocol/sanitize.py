@@ -132,8 +132,11 @@ def _sanitized_text(path: str, text: str) -> str:
         parsed = json.loads(text)
         cleaned = _without_unsafe_keys(parsed)
         if name in ARGUMENT_FILES and isinstance(cleaned, dict):
+            cleaned.pop("trust_remote_code", None)  # here, even a number is a setting
             cleaned = _without_unknown_strings(cleaned)
-        if name == "adapter_config.json" and isinstance(cleaned, dict) and BASE_MODEL_KEY in parsed:
+        if name == "adapter_config.json" and not isinstance(parsed, dict):
+            raise ValueError("it isn't an object")
+        if name == "adapter_config.json" and BASE_MODEL_KEY in parsed:
             # "base_model_name_or_path" was removed as a path, but an adapter needs its base
             # model. So keep it if it is a name on the Hub.
             cleaned[BASE_MODEL_KEY] = (

@@ -122,7 +122,7 @@ class LaunchRecord(msgspec.Struct, frozen=True):
     earlier_account: Account = Account()
     """The time and cost of the run that this one continues."""
 
-    # These never leave this computer, and nothing from a machine is stored in them.
+    # These never leave this computer. A machine can only change its own `chosen_folders`.
     typed: Allowlist = Allowlist()
     chosen_folders: dict[str, dict[SiteName, str]] = {}
     """For each login, the parts that have a `folder` of the user's choice there."""

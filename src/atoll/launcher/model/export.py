@@ -186,7 +186,7 @@ def _write_tensors(
             main_weights.add(name, tensor)
     metadata = {}
     if weight_format is WeightFormat.DIFFUSERS_LORA:
-        metadata = _lora_metadata(files, first_tensor=next(iter(main_weights.shard_of_tensor)))
+        metadata = _lora_metadata(files, first_tensor=next(iter(main_weights.shard_of_tensor), ""))
     main_weights.finish(metadata)
 
     # A subfolder holds a whole layer, even beside an adapter, unless frozen tensors are missing.
