@@ -123,7 +123,7 @@ class Machine:
         files = self.parts[name]
         end = b"running" if name in self.running else files.get("ended", b"")
         fields = name.encode(), files.get("stamp", b""), end, files.get("state.json", b"")
-        return b"\0".join(fields) + b"\0"
+        return b"".join(each.replace(b"\0", b"") + b"\0" for each in fields)  # as `read_field`
 
     def _start(self, name: str, stamp: str) -> None:
         files = self.parts.setdefault(name, {})

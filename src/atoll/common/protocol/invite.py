@@ -122,7 +122,7 @@ def read_invite(path: Path) -> Invite:
     if not path.exists():
         raise AccessError(
             f"{path} doesn't exist: pass the run.invite file or the run's folder, "
-            "or a name that `atoll ls` lists"
+            "or a name that `atoll ls` lists. For a run from another computer, add its --site"
         )
     return read_private(path, lambda raw: invite_in(raw, path))
 
