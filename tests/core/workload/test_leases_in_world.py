@@ -10,6 +10,7 @@ import pytest
 from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
 from atoll.core.workload.leases import Lease, LeaseBook
+from atoll.core.workload.reserves import MOST_LEASES
 from atoll.simulator.learner_node import SAMPLES_PER_STEP
 from atoll.simulator.payload import Payload
 from pair import FAST, ROUGH, Run, sail
@@ -184,3 +185,9 @@ def test_run_that_continues_another_leaves_out_the_rows_that_were_read() -> None
     run.world.syncer.start()
     book = book_of(run.go(1.0))
     assert book.first_new_block * book.block_size >= ITEMS // 2 and not book.returned
+
+
+def test_reserve_has_a_limit_however_fast_the_steps_are() -> None:
+    endless = DATA | {"lease_items": SAMPLES_PER_STEP, "budget_tokens": 0, "budget_steps": 10**9}
+    run = sail([0.1], run=endless).go(12.0)
+    assert 0.8 * MOST_LEASES < len(book_of(run).reserve_of(1)) <= MOST_LEASES

@@ -28,6 +28,9 @@ from atoll.core.workload.state import WorkloadState
 
 GROWTH = 4
 """All reserves together are at most this many times the blocks that were begun."""
+MOST_LEASES = 256
+"""The longest reserve. The syncer goes through all leases for each report, so it can't hold the
+thousands that steps of a few milliseconds would need."""
 NUM_REFILLS = 8
 """A reserve is refilled in about this many pieces. Each piece is one range in a site's orders."""
 
@@ -42,9 +45,8 @@ def refill(
     """Grant leases until the site has its reserve. The site hears of each once it is on disk."""
     book, report, life = state.leases, member.report, member.incarnation
     book.begin(life, number=report.lease, step=report.step)  # the lease that it reads now
-    if state.view.phase in (FINISHING, ENDED) or not (
-        report.ahead and state.has_leases_for(member)
-    ):
+    is_reading = report.ahead > 0 and state.has_leases_for(member)
+    if state.view.phase in (FINISHING, ENDED) or not is_reading:
         return
     held = {
         each: total(lease.num_blocks for lease in book.reserve_of(each)) for each in book.by_life
@@ -59,7 +61,7 @@ def refill(
 
     size, num_held = book.blocks_per_lease(state.plan_of(member)), len(book.reserve_of(life))
     num_asked = min(report.ahead, MOST_ASKED)
-    num_new = max(num_asked, int(wanted.get(life, 0) / size)) - num_held
+    num_new = max(num_asked, min(MOST_LEASES, int(wanted.get(life, 0) / size))) - num_held
     if num_new <= 0 or (num_held >= num_asked and num_new * NUM_REFILLS < num_held):
         return
     num_free = num_left - total(held.values())
@@ -81,9 +83,8 @@ def _wanted_reserves(
     """
     timed = [each for each in state.view.trusted() if each.step_s]
     speeds = {each.incarnation: step_share(state, run, each) / each.step_s for each in timed}
-    num_others = max(
-        0, (len(state.listed) or settings.M) - len(timed)
-    )  # they may come, and be fast
+    # The other sites may still come, and be as fast as the fastest.
+    num_others = max(0, (len(state.listed) or settings.M) - len(timed))
     run_speed = math.fsum(speeds.values()) + num_others * max(speeds.values(), default=0)
     if not run_speed:
         return {}
