@@ -48,7 +48,6 @@ from atoll.core.workload import (
     orders,
     progress,
     records,
-    reserves,
     share_weights,
     shares,
     verdict,
@@ -99,10 +98,11 @@ class JobWorkload:
             learning_rate.update(self.state, self.settings, self.run, out)
 
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
-        reserves.refill(self.state, self.settings, self.run, member, out)
+        orders.grant_leases(self.state, member, out)
+        orders.record_stream_position(self.state, self.settings, self.run, member, out)
 
     def finish_data(self, member: MemberView, count_unsaved: bool, out: Recorder) -> None:
-        reserves.end_leases(self.state, member, count_unsaved, out)
+        orders.end_leases(self.state, member, count_unsaved, out)
 
     def free_data(self, member: MemberView) -> None:
         self.state.leases.give_back(member.incarnation)
