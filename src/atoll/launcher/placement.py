@@ -206,9 +206,7 @@ class PlaceSurvey:
             shares_folder = successor is not None and successor.stamp == state.stamp
             if shares_folder and output:
                 command = self.folder.clearing_command(engine.run, part.on)
-                shared = (
-                    f"{part.name}'s files stay on {part.on}, because {new_place} shows them"
-                )
+                shared = f"{part.name}'s files stay on {part.on}, because {new_place} shows them"
                 sentences = [f"{shared}. If those two share no disk, clear it later: {command}"]
             else:
                 nodes = nodes_of(engine, part.name) if output and part.name != SYNCER else None
