@@ -28,6 +28,8 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SiteTable, sites_in
 from atoll.launcher.engines import Engine, engine_at
 from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.engines.ssh import Ssh
+from atoll.launcher.found_run import found_run
 from atoll.launcher.leave_copies import leave_copies
 from atoll.launcher.log_search import download_folder
 from atoll.launcher.node.part import Part, syncers_store
@@ -235,6 +237,20 @@ def test_dropped_place_that_the_user_has_not_typed_is_not_presented_as_theirs(
     new_run(box="ssh://box").update(left_off=(LeftOff("x", "ray://other"),))
     assert command("down", "reef", "--discard") == 0
     assert "ray://other is in the run's records, but you haven't" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_silent_place_that_the_user_has_dropped_is_no_error(
+    is_removed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_route(engine: Engine) -> None:
+        raise EngineError("no route")
+
+    run = new_run(box="ssh://box")
+    run.update(left_off=(LeftOff("box", "ssh://box", is_removed),))
+    monkeypatch.setattr(Ssh, "states", no_route)
+    with found_run("reef", run, [], "") as found:
+        assert not found.failed_places
 
 
 def test_site_of_several_machines_never_supplies_the_syncers_setup(root: Path) -> None:

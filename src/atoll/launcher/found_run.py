@@ -102,7 +102,7 @@ class FoundRun:
         The run's folder lists a part as *left off* once the user no longer names its place. Such
         places are no longer in the run, so their silence is no error.
         """
-        left_off = {part.part_at for part in self.folder.record.left_off if not part.is_removed}
+        left_off = {part.part_at for part in self.folder.record.left_off}
         gone = {
             part.place
             for part in self._recorded

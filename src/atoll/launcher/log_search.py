@@ -147,8 +147,10 @@ class LogSearch:
         """Get the model from the syncer, restarting it first if allowed. Raises EngineError."""
         engine = self.run.places[self.run.syncer_place]
         # `on` is a place's name. Places with one home directory see each other's parts.
-        if syncer.table.on != engine.on or not syncer.table.folder.isprintable():
+        if syncer.table.on != engine.on:
             raise EngineError("its part.json is for another place")
+        if not syncer.table.folder.isprintable():
+            raise EngineError(f"its part.json names the folder {syncer.table.folder!a}")
         if self.may_restart:  # a syncer exits after its run's end, unless `keeps_serving` is set
             self.say("asking the syncer for the model")
             syncer = msgspec.structs.replace(syncer, keeps_serving=True)

@@ -57,7 +57,7 @@ OPTIMIZER_STATE = re.compile(
 """Matches the optimizer states of transformers, accelerate, FSDP and DeepSpeed."""
 CHECKPOINT = re.compile(r"(checkpoint|step|epoch)[-_]\d+")
 """Matches the name of a checkpoint's folder."""
-PLAIN_PATH = re.compile(r"(?!.*\.\.)[\w@+./-]*\w", re.ASCII)
+PLAIN_PATH = re.compile(r"(?!.*\.\.)[\w@+.:/-]*\w", re.ASCII)
 """Matches a path that means nothing special to a shell or to `scp`."""
 TRAINER_STATE = "trainer_state.json"
 """The file in which Hugging Face's Trainer names its best checkpoint."""
