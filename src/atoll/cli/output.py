@@ -68,7 +68,7 @@ SitePlaces = Annotated[
     typer.Option(
         "--site",
         metavar="PLACE",
-        help="The syncer's machine, if you started the run from another computer.",
+        help="A machine of the run, if you started it from another computer.",
     ),
 ]
 RunStore = Annotated[

@@ -275,11 +275,10 @@ class Preparation:
         left_off_and_unreachable = self._survey.save_parts(parts)
         for name, place in left_off_and_unreachable:
             if name != SYNCER:
-                what = (
-                    f"is no longer in the command, and {place} doesn't answer: the run continues "
-                    "without it"
-                )
-                self._say(name, what)
+                is_typed = self._survey.folder.allowlist.allows("place", place)
+                silence = "doesn't answer" if is_typed else "wasn't contacted"
+                what = f"is no longer in the command, and {place} {silence}"
+                self._say(name, f"{what}: the run continues without it")
 
     def _pack_working_folder(self) -> bytes:
         """Pack the working folder, and tell the user which secret files are left out."""
