@@ -14,7 +14,7 @@ from pprint import pprint
 
 import torch
 
-from contract.cases import draw, with_any_loader
+from contract.cases import draw, with_any_loader, with_more_trouble
 from contract.play import play
 
 
@@ -28,7 +28,7 @@ def main() -> int:
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     if arguments.story:
         for seed in seeds:
-            pprint(with_any_loader(draw(seed)), width=100)
+            pprint(with_more_trouble(with_any_loader(draw(seed))), width=100)
             print(play(seed, tells_story=True))
         return 0
     endings, num_broken = Counter[tuple[str, tuple[int, ...]]](), 0

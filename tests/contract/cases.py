@@ -76,7 +76,7 @@ class Machine:
     dataset: int = 0
     num_prefetched: int = 0
     quits_at: float = 0.0
-    """The share of its loop at which only this machine's script exits with 0; 0 if it doesn't."""
+    """The share of the length at which only this machine's script exits with 0; 0 if it doesn't."""
 
 
 @dataclass(frozen=True)
@@ -97,6 +97,8 @@ class Case:
     is_declared: bool = True
     """Whether own data is declared with `--data`. Otherwise the commands name it."""
     loader: LoaderKind = "sampler"
+    sorts_batches: bool = False
+    """Whether the sampler sorts each batch, so that a position in it stands for a class."""
     marks_batch: bool = False
     waits_for_model: bool = True
     """Whether a loop's last lines use the model, so that they wait for the run's end."""
@@ -168,6 +170,24 @@ def with_any_loader(case: Case) -> Case:
         size = case.machines[0].batch_size
         case = replace(case, machines=tuple(replace(m, batch_size=size) for m in case.machines))
     return replace(case, loader=loader)
+
+
+def with_more_trouble(case: Case) -> Case:
+    """Add a long outage in the middle, a trainer that stops early alone, or sorted batches."""
+    dice = random.Random(f"trouble {case.seed}")
+    if case.bug:
+        return case
+    first, machines, faults = case.machines[0], list(case.machines), list(case.faults)
+    length_s = case.epochs * first.num_samples * first.sample_s / case.M
+    if dice.random() < 0.15 and not any(fault.kind == "syncer" for fault in faults):
+        at_s, for_s = (dice.uniform(0.2, 0.6) * length_s for _ in range(2))
+        faults.append(Fault("syncer", 0, 10 + at_s, for_s))
+    if dice.random() < 0.08 and case.way not in LOOPS and not case.stops_at:
+        number = dice.randrange(case.M)
+        machines[number] = replace(machines[number], quits_at=dice.choice([0.3, 0.7]))
+    faults.sort(key=lambda fault: fault.at_s)
+    sorts = dice.random() < 0.3
+    return replace(case, machines=tuple(machines), faults=tuple(faults), sorts_batches=sorts)
 
 
 def draw(seed: int) -> Case:

@@ -31,7 +31,8 @@ COMPLETE, ERROR, SUSPENDED, INCOMPLETE = 0, 2, 3, 4
 CRASHES = ("kill", "error", "caught_error")
 UNMERGED_STEPS = 12
 """A site that dies has a round or two of steps that are only in some fragments."""
-RESERVE_STEPS = 8
+UNHEARD_SHARE = 0.05
+"""How far past the config's length sites may train while they can't hear the run."""
 IDLE_SLACK_S = 600.0
 """For polls, restarts, and merging the last work."""
 
@@ -57,13 +58,14 @@ class Oracle:
         self._ended: set[int] = set()
         self._ends: set[float] = set()
         """The shares of the config at which scripts have ended by themselves."""
-        self._has_begun_again = self._has_seen_end = self._seems_run_out = False
+        self._saw_end: set[int] = set()
+        self._has_begun_again = self._seems_run_out = False
         self._stopped: list[str] = []
         self._errors: defaultdict[int, list[float]] = defaultdict(list)
         """For each site, the steps at which its script has raised an exception."""
         self._has_repeated_error = False
-        self.num_unleased = 0
-        """The samples that sites have drawn while they couldn't get a lease."""
+        self._before_last_loop = 0
+        """The samples that had been trained when the latest loop began."""
 
     # ------------------------------------------------------------ what happens
 
@@ -87,6 +89,7 @@ class Oracle:
     def loop_began(self, site: int) -> None:
         case, now_s = self._case, self._clock.now_s
         self._num_loops += 1
+        self._before_last_loop = sum(len(samples) for _, samples, _ in self._steps.values())
         # A sliced loop that is late, or has smaller batches, skips some. So its end says nothing.
         is_smaller = any(
             each.batch_size > self._machines[site].batch_size for each in case.machines
@@ -144,7 +147,8 @@ class Oracle:
 
     def process_exited(self, site: int, outcome: SiteOutcome | None) -> None:
         self.loop_lost(site)
-        self._has_seen_end |= isinstance(outcome, RunEnded)
+        if isinstance(outcome, RunEnded):
+            self._saw_end.add(site)
         is_hung = isinstance(outcome, Crashed) and outcome.is_hung
         if isinstance(outcome, Refused) or is_hung:
             self._stopped.append(str(outcome))
@@ -172,15 +176,25 @@ class Oracle:
         the site couldn't hear the run.
         """
         due, amounts, unheard = self._due(), defaultdict[int, float](float), 0.0
-        times = defaultdict[tuple[int, int], float](float)
         for step, weight in self._weights.items():
             dataset, samples, is_cut_off = self._steps[step]
             amounts[dataset if dataset in due else -1] += weight * len(samples)
             unheard += is_cut_off * weight * len(samples)
+        return amounts, sum(amounts.values()) - sum(self._useful(amounts).values()), unheard
+
+    def _useful(self, amounts: dict[int, float]) -> dict[int, float]:
+        """The merged samples by dataset. Each counts at most once for each of the epochs."""
+        has_shares = self._case.way in ("own", "non_iid")  # a fast site's steps then weigh less
+        times = defaultdict[tuple[int, int], float](float)
+        for step, weight in self._weights.items():
+            dataset, samples, _ = self._steps[step]
             for sample in samples:
-                times[dataset, sample] += weight
+                times[dataset, sample] += bool(weight) if has_shares else weight
+        due, distinct = self._due(), defaultdict[int, float](float)
         epochs = 1 if self._case.way == "stream" else self._case.epochs
-        return amounts, sum(max(0.0, count - epochs) for count in times.values()), unheard
+        for (dataset, _), count in times.items():
+            distinct[dataset if dataset in due else -1] += min(count, epochs)
+        return defaultdict(float, {key: min(amounts[key], each) for key, each in distinct.items()})
 
     def shares_of_config(self) -> tuple[float, float]:
         """The merged samples, and those among them that are repeats."""
@@ -205,7 +219,7 @@ class Oracle:
             if code != ERROR:
                 raise Broken(f"a faulty script isn't stopped: exit {code}")
             return
-        if case.bug == "always_crashes" and not self._is_healed and code == ERROR:
+        if case.bug == "always_crashes" and not self._is_healed and code in (ERROR, COMPLETE):
             code = COMPLETE  # its restarts must then have added up to the whole length
         elif case.bug and not self._is_healed and code != SUSPENDED:
             raise Broken(f"a script that {case.bug} ends with exit {code}")
@@ -213,19 +227,37 @@ class Oracle:
         if self._stopped and not has_hung:
             raise Broken(f"4: a healthy site is stopped: {self._stopped[0]}")
         amounts, repeated, unheard = self._in_model()
-        self._check_ending(code, amounts)
+        self._check_ending(code, self._useful(amounts))
         self._check_numbers(status, amounts)
         self._check_excess(amounts, repeated, unheard)
+        self._check_mix()
+
+    def _check_mix(self) -> None:
+        """No site only gets one end of the sorted batches. Its samples are then not IID."""
+        by_site = defaultdict[str, list[int]](list)
+        for (name, _, _), (_, samples, _) in self._steps.items():
+            by_site[name] += samples
+        for name, samples in by_site.items() if self._case.way == "sliced" else ():
+            low = sum(2 * each < self._machines[0].num_samples for each in samples) / len(samples)
+            if len(samples) >= 1000 and not 0.4 < low < 0.6:
+                raise Broken(f"{low:.0%} of the samples of {name} are of half of the classes")
 
     def _check_ending(self, code: int, amounts: dict[int, float]) -> None:
         case, step = self._case, 48
         if code == COMPLETE:
-            for dataset, due in self._due().items():
-                if amounts[dataset] + case.M * step < 0.95 * due * self._share_wanted():
+            dues, wanted = self._due(), self._share_wanted()
+            if wanted < 1 and case.way not in LOOPS:  # trainers stop by the progress of the run
+                amounts = amounts | {-2: sum(amounts.values())}
+                stopped = {self._machines[site].dataset for site in self._ended}
+                others = set() if case.way == "non_iid" else dues.keys() - stopped - {-1}
+                dues = {-2: wanted * sum(dues.values())} | {key: dues[key] for key in others}
+                wanted = 1.0
+            for dataset, due in dues.items():
+                if amounts[dataset] + case.M * step < 0.95 * due * wanted:
                     share = amounts[dataset] / due
                     raise Broken(f"1: exit 0 with {share:.0%} of dataset {dataset}")
         elif code == SUSPENDED:
-            if self._has_seen_end:
+            if self._saw_end:
                 raise Broken("a script's last lines have run, although the run is suspended")
             # A script that has quit looks like early stopping, until another runs to its end.
             has_new_cause = self._has_quit and not self._was_quit_known and 1.0 in self._ends
@@ -234,8 +266,13 @@ class Oracle:
             if not self._may_be_suspended():
                 raise Broken("4: suspended, although every site has come in time")
         elif code == INCOMPLETE:
-            # Slices that a loop has trained, and then lost, stay missed.
-            may_miss = case.way == "sliced" and self._has_lost_work_in_outage()
+            # Slices and parts of a stream that a loop has trained, and then lost, stay missed.
+            lost = sum(
+                len(self._steps[each][1]) * (1 - self._weights[each]) for each in self._in_outage
+            )
+            enough = 0.95 * sum(self._due().values()) * self._share_wanted() - case.M * step
+            cannot_go_back = case.way == "sliced" or case.loader == "stream"
+            may_miss = cannot_go_back and lost and sum(amounts.values()) + lost >= enough
             has_run_out = case.way not in LOOPS and self._seems_run_out
             if not (self._has("down") or may_miss or has_run_out):
                 raise Broken("4: incomplete, although nobody has stopped it")
@@ -243,10 +280,10 @@ class Oracle:
             raise Broken(f"exit {code}")
 
     def _share_wanted(self) -> float:
-        """Less than the config if scripts have stopped early."""
+        """Less than the config if scripts have stopped early, and no seat is missing."""
         case = self._case
-        if case.way not in LOOPS:  # a trainer's other sites may not even have come
-            return 0.0 if self._ends else 1.0
+        if len({site % case.M for site in self._ended | self._saw_end}) < case.M:
+            return 1.0
         return 1.0 if case.is_countable and 1.0 in self._ends else min(self._ends, default=1.0)
 
     def _may_be_suspended(self) -> bool:
@@ -287,8 +324,10 @@ class Oracle:
         is_grown = case.way == "non_iid" and true > 1
         if status["share_trained"] > useful + slack and not is_grown:
             raise Broken(f"7: {status['share_trained']:.0%} is shown, but {useful:.0%} is merged")
-        if status["share_trained"] < useful - slack and case.way != "non_iid":
-            raise Broken(f"7: only {status['share_trained']:.0%} is shown of {useful:.0%}")
+        distinct = sum(min(each, due[key]) for key, each in self._useful(amounts).items())
+        distinct /= sum(due.values())
+        if status["share_trained"] < distinct - slack and case.way != "non_iid":
+            raise Broken(f"7: only {status['share_trained']:.0%} is shown of {distinct:.0%}")
 
     def _first_samples(self) -> int:
         """An unedited loop's first batches are drawn before it joins, or stay whole."""
@@ -297,16 +336,19 @@ class Oracle:
     def _check_excess(self, amounts: dict[int, float], repeated: float, unheard: float) -> None:
         """Promises 2 and 3."""
         case, due = self._case, sum(self._due().values())
-        if case.way == "rl_loop" or (case.way in LOOPS and self._has_begun_again):
-            return
         num_lost = max(0, self._num_loops - case.M) + len(self._faults) + self._is_healed * case.M
-        slack = self._first_samples() + unheard + 48 * (2 * case.M + num_lost * UNMERGED_STEPS)
-        is_late = any(each.comes_s > 5 for each in case.machines) or num_lost
-        has_shares = case.way in ("own", "non_iid")
-        lead = 48 * H * (case.M - 1) * has_shares  # a round at each faster site
-        if sum(amounts.values()) > due + slack + lead and not (case.way == "non_iid" and is_late):
+        slack: float = self._first_samples() + 48 * (case.M + num_lost * UNMERGED_STEPS)
+        if case.way == "rl_loop":  # every site runs all of it
+            slack += (case.M - 1) * due
+        begins_again = case.way in LOOPS and self._has_begun_again and not case.is_countable
+        if begins_again or case.way == "rl_loop":
+            slack += self._before_last_loop  # only a loop that runs to its end shows the length
+        ahead = 48 * case.M + min(unheard, UNHEARD_SHARE * due)
+        if case.way in ("own", "non_iid"):
+            ahead += 48 * H * (case.M - 1)  # a round at each faster site
+        if case.way == "non_iid" and (num_lost or any(m.comes_s > 5 for m in case.machines)):
+            ahead += self._before_last_loop  # late data makes up for what was trained without it
+        if sum(amounts.values()) > due + slack + ahead:
             raise Broken(f"3: the run is {sum(amounts.values()) / due:.0%} of its config")
-        may_repeat = case.way in OWN_DATA  # a restart reshuffles, and shards have no leases
-        slack += self.num_unleased + 48 * RESERVE_STEPS * case.M
-        if repeated > slack and not may_repeat:
+        if repeated > slack + ahead * (case.way in ("own", "non_iid")):
             raise Broken(f"2: {repeated / due:.0%} of the samples are trained twice")

@@ -39,7 +39,7 @@ from atoll.core.outcomes import (
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
-from atoll.core.workload.dealing import LoaderState, Order
+from atoll.core.workload.dealing import LoaderState, Order, Rotated
 from atoll.core.workload.epoch_ends import Epochs
 from atoll.core.workload.order import EpochOrder
 from atoll.core.workload.slicer import Slicer
@@ -53,7 +53,7 @@ from atoll.launcher.node.state import NodeState
 from atoll.launcher.node.watchdog import Watchdog, why_not_start
 from atoll.learner.adapter.inputs import Inputs
 from atoll.learner.channel import Channel
-from atoll.learner.data import RESERVE_STEPS, SharedSamples
+from atoll.learner.data import SharedSamples
 from atoll.learner.dataloader.dealing import WHOLE_STEPS
 from atoll.learner.dataloader.site_streams import MARGIN_STEPS
 from atoll.learner.dataloader.streams import StreamSeat
@@ -72,13 +72,14 @@ BUG_STEP = 20
 class Shuffled:
     """An `Order`, like that of a `DataLoader` with `shuffle=True`."""
 
-    def __init__(self, num_samples: int, batch_size: int, seed: str) -> None:
+    def __init__(self, num_samples: int, batch_size: int, seed: str, sorts: bool) -> None:
         self._num_samples, self._batch_size, self._seed = num_samples, batch_size, seed
+        self._arranged = sorted if sorts else list
 
     def between(self, epoch: int, first: int, stop: float) -> Iterator[list[int]]:
         order, size = _permutation(self._num_samples, f"{self._seed}/{epoch}"), self._batch_size
         for start in range(first * size, int(min(stop * size, len(order))), size):
-            yield order[start : start + size]
+            yield self._arranged(order[start : start + size])
 
 
 @lru_cache(256)
@@ -98,12 +99,12 @@ class Loader:
         machine: Machine,
         plan: Plan,
         run_progress: Callable[[], RunProgress],
-        life: int,
     ) -> None:
         job, assignment, run = plan.job, plan.assignment, run_progress()
         size, length = job.data.batch_size or machine.batch_size, machine.num_samples
         self._plan, self._run_progress, self._is_loop = plan, run_progress, case.way in LOOPS
         self._num_prefetched, self._dataset = machine.num_prefetched, machine.dataset
+        self._num_steps = 0
         self._channel, self.rows, self.seat = Channel(progress=run), None, None
         self.inputs, self.slicer = Inputs("key", 1), Slicer(job, assignment, run_progress, case.M)
         has_own_data = case.data in ("own", "non-iid")
@@ -111,22 +112,19 @@ class Loader:
             job, assignment, run_progress, case.has_steps_option or has_own_data, 0.0
         )
         if assignment.reading == "leased" and run.lease_items:
-            self.rows = SharedSamples(
-                self._channel, EpochOrder(length, 0), EpochOrder(length, life)
-            )
-            num_batches = 1 + machine.num_prefetched + RESERVE_STEPS * assignment.accumulation
-            self.rows.reserve(size * num_batches)
-        self._hand = LoaderState(
-            common=Shuffled(length, size, "run"),
-            own=Shuffled(length, size, f"life {life}"),
-            num_batches=length // size,
-            batch_samples=size,
-            start=0 if has_own_data else run.seat * (length // size) // case.M % (length // size),
-            leases=self.rows,
-            seat=run.seat,
-            num_sites=case.M,
-        )
-        scripts = Shuffled(length, size, "the script's seed")
+            self.rows = SharedSamples(self._channel, EpochOrder(length, 0))
+            self.rows.reserve(size * assignment.accumulation, size * (1 + machine.num_prefetched))
+        common = Shuffled(length, size, "run", case.sorts_batches)
+
+        def own(seat: int) -> Order:
+            if seat == 0 and assignment.reading in ("sliced", "interleaved"):
+                return common
+            start = 0 if has_own_data else seat * (length // size) // case.M % (length // size)
+            order = Shuffled(length, size, f"seat {seat}", case.sorts_batches)
+            return Rotated(order, start, length // size)
+
+        self._hand = LoaderState(common, own, length // size, size, self.rows)
+        scripts = Shuffled(length, size, "the script's seed", case.sorts_batches)
         self._queue: deque[list[int]] = deque()
         if self._is_loop:  # it has drawn these before it joined, and the first update is left out
             self._queue.extend(scripts.between(0, 1, 1 + machine.num_prefetched))
@@ -141,15 +139,16 @@ class Loader:
         if self._has_stream:  # it prefetches by itself, and ends if its script counts epochs
             epochs = count() if case.way == "marked" else range(case.epochs)
             self._queue, self._num_prefetched = deque(), 0
-            order = self._hand.own if case.way == "rl_loop" else self._hand.common  # its rollouts
+            rollouts = Shuffled(length, size, f"seat {run.seat}", case.sorts_batches)
+            order = rollouts if case.way == "rl_loop" else common
             self._batches = self._streamed(order, epochs, machine.num_prefetched)
         if case.bug == "ignores_sampler":
-            own = (batch for epoch in count() for batch in scripts.between(epoch, 0, length))
-            self._batches = (batch for _, batch in zip(self._batches, own, strict=False))
+            its_own = (batch for epoch in count() for batch in scripts.between(epoch, 0, length))
+            self._batches = (batch for _, batch in zip(self._batches, its_own, strict=False))
         if case.way == "stream":
             num_ahead = machine.num_prefetched + MARGIN_STEPS * assignment.accumulation
             margin = num_ahead * size * (case.M + len(run.added_at))
-            self.seat = StreamSeat(run, case.M, run.stream_position, margin)
+            self.seat = StreamSeat(run, case.M, run.position, margin)
             samples = self.seat.samples_of(range(10**12))
             self._batches = iter(lambda: list(islice(samples, size)), [])
 
@@ -157,10 +156,8 @@ class Loader:
         for epoch in count():
             if self.rows is not None:
                 yield from hand.leased_epoch(first, self._epochs)
-            elif self._plan.assignment.reading in ("sliced", "interleaved"):
-                yield from self.slicer.epoch(hand, epoch, epoch * hand.num_batches, first)
             else:
-                yield from hand.own_epoch(first)
+                yield from self.slicer.epoch(hand, epoch, epoch * hand.num_batches, first)
             first = 0
 
     def _streamed(
@@ -173,9 +170,10 @@ class Loader:
             first_batch, num_whole = (0, 1 + num_prefetched) if is_first else (num_taken, 0)
             epoch = StreamEpoch(self.slicer, first_batch, int(is_first), num_whole)
             requested = deque([WHOLE] * num_prefetched * is_first)
-            for batch in order.between(number, int(is_first), math.inf):
+            batches = order.between(number, int(is_first), math.inf)
+            for index, batch in enumerate(batches, int(is_first)):
                 while len(requested) <= num_prefetched:
-                    requested.append(epoch.slice_ahead(len(requested)))
+                    requested.append(epoch.slice_ahead(index + len(requested), len(requested)))
                 own = list(requested.popleft().of(batch, 2))
                 if epoch.keeps_next():
                     num_taken += 1
@@ -208,16 +206,18 @@ class Loader:
         self.inputs.end_step(str(self.seat.start if self.seat else self._hand.epoch))
         self.slicer.stepped(self._plan.assignment.accumulation)
         self._epochs.stepped(run.done)
+        self._num_steps += 1
         if self.seat is not None:
             self.seat.stepped(run)
         return samples
 
     @property
     def received(self) -> Received:
-        row = self.seat.position if self.seat else 0
-        if self._has_stream or (self._is_loop and self.slicer.takes_turns):
-            row = self.slicer.stream_position
-        return self.inputs.received._replace(stream_position=row, sliced=self.slicer.progress)
+        progress = self.slicer.progress
+        if self.seat:
+            progress = self.seat.progress(self._channel.progress, self._num_steps)
+        leased = self.rows.step_samples if self.rows else 0
+        return self.inputs.received._replace(progress=progress, leased_samples=leased)
 
 
 class Site(LearnerNode):
@@ -399,8 +399,8 @@ class Site(LearnerNode):
             self._tell("joined")
             self._joined_s = self.world.clock.now_s
             self.node = changed(self.node, stage="running", has_learner=True)
-            case, life = self.world.case, self.core.state.incarnation
-            self.loader = Loader(case, self.machine, self.plan, lambda: self.core.state.run, life)
+            case = self.world.case
+            self.loader = Loader(case, self.machine, self.plan, lambda: self.core.state.run)
             self._num_samples = self.plan.assignment.step_size or self.machine.batch_size
             self.world.oracle.loop_began(self.number)
             self._after(0.0, self._end_loop if self.loader.is_exhausted else self._boundary)
@@ -446,14 +446,12 @@ class Site(LearnerNode):
 
     def _train(self) -> int:
         assert self.loader is not None
-        state, rows = self.core.state, self.loader.rows
-        repeats = rows.repeats if rows else 0
+        state = self.core.state
         samples = self.loader.step()
         self._num_samples = len(samples)
         step = (self.name, state.incarnation, self.step + 1 - state.steps_before)
         is_cut_off = not (self.connection and self._reaches_the_syncer)
         self.world.oracle.trained(self.number, step, samples, is_cut_off)
-        self.world.oracle.num_unleased += (rows.repeats if rows else 0) - repeats
         return len(samples)
 
     def _use_data(self) -> None:
@@ -467,8 +465,8 @@ class Site(LearnerNode):
         is_loop = case.way in LOOPS
         has_ended = self.step + 1 == case.loop_steps(self.machine) if is_loop else False
         has_ended |= self.loader.is_exhausted
-        if not is_loop and case.stops_at:
-            has_ended = self.core.state.run.share_done >= case.stops_at
+        if not is_loop and (stops_at := self.machine.quits_at or case.stops_at):
+            has_ended = self.core.state.run.share_done >= stops_at
         if self.world.bug == "always_crashes" and self.step == (BUG_STEP if is_loop else 3):
             self._after(0.0, self.fail)
         elif self.world.bug == "hangs" and self.step == BUG_STEP:
@@ -476,7 +474,7 @@ class Site(LearnerNode):
         elif has_ended:
             self._after(0.0, self._end_loop)
 
-    def _schedule_step(self) -> None:
+    def _begin_step(self) -> None:
         if self.stalled_until_s < FOR_EVER_S:
             self._after(
                 max(self._draw_step_s(), self.stalled_until_s - self.world.clock.now_s),

@@ -206,8 +206,8 @@ def test_leases_are_kept_while_the_syncer_is_down() -> None:
     run.world.syncer.start()
     run.go(10.0)
     book = run.syncer.state.workload.leases
-    assert len(to_read) == 3 and book.returned == [], "no lease was taken away"
-    assert to_read[-1].lease in [lease.number for lease in book.held_by(1)]
+    assert book.returned == [], "no lease was taken away"
+    assert to_read[-1].numbers[-1] in [lease.number for lease in book.held_by(1)]
 
 
 # ---------------------------------------------------------------- disks, and an old syncer

@@ -549,7 +549,7 @@ def test_site_that_hangs_once_is_started_again_while_the_other_trains() -> None:
         ("python", "    assert step < 25", 2, {3}),
         (
             "python",
-            "    step < 40 or os.path.getsize('starts') > 2 or os.kill(os.getpid(), 9)",
+            "    step < 15 or os.path.getsize('starts') > 2 or os.kill(os.getpid(), 9)",
             3,
             {0},
         ),

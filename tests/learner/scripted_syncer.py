@@ -295,7 +295,7 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
         def _do(self, method: str) -> None:
             syncer.open.wait()
             url = urlsplit(self.path)
-            path = re.sub(r"^(/atoll-tiles-.)?/atoll/v12/reef/", "", url.path)
+            path = re.sub(r"^(/atoll-tiles-.)?/atoll/v13/reef/", "", url.path)
             rule = syncer.rule_for(method, path)
             length = int(self.headers.get("Content-Length", 0))
             if rule is not None and rule.cut_after_bytes >= 0 and method == "PUT":

@@ -215,7 +215,7 @@ def test_a_learner_shows_only_what_is_for_users(
 ) -> None:
     """Whatever only Atoll's own code needs belongs in `LearnerRuntime`."""
     for_loops = {"step", "show", "scaled", "assignment", "merged", "busy", "keep_alive", "close"}
-    for_data = {"batches", "streams", "repeated_items", "data_seed"}
+    for_data = {"batches", "streams", "data_seed"}
     state = {"name", "incarnation", "progress", "version", "loss"}
     the_end = {"is_alone", "why_over", "has_ended", "is_closed"}
     for_adapters = {"optimizers", "hooks", "notice", "run_steps", "refresh_with"}

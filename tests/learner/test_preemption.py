@@ -58,11 +58,9 @@ def test_learner_sends_its_last_work_and_lease_after_sigterm(real_run: RealRun) 
     assert time.monotonic() - asked_s < LEAVE_S
     assert "this site has left: it received SIGTERM; " in real_run.said("ann")
     real_run.merging()
-    held = real_run.wait(
-        "the return of its leases",
-        lambda: [n for n in [real_run.status()["leases_held"]] if n <= 3],
+    real_run.wait(
+        "the return of the lease that it has begun", lambda: real_run.status()["repeated_items"]
     )
-    assert held, "one learner holds its own: in use, and two ahead"
     dropped = real_run.status()["tally"]["dropped"]
     assert "left" not in dropped
     for name in ("bob", "syncer"):

@@ -54,7 +54,7 @@ def authorization(role: Role = Role.LEARNER, name: str = "*", tokens: int = 0) -
     return issue(SECRET, name, role, tokens=tokens).authorization
 
 
-ROOT = f"/atoll/v12/{RUN}"
+ROOT = f"/atoll/v13/{RUN}"
 LANE = "/atoll-tiles-0"
 DEADLINE_S = 20.0
 

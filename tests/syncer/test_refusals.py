@@ -128,7 +128,7 @@ def test_another_protocol_is_refused_with_both_named(http: Http, said: str) -> N
 
 
 def test_other_runs_and_unknown_paths_are_not_found(http: Http) -> None:
-    other = http.ask("GET", "/atoll/v12/other/settings")
+    other = http.ask("GET", "/atoll/v13/other/settings")
     assert (other.status, other.code) == (404, "run")
     unknown = http.ask("GET", f"{ROOT}/nothing")
     assert (unknown.status, unknown.code) == (404, "unknown_path")

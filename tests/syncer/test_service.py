@@ -375,7 +375,7 @@ def test_hanging_client_does_not_delay_stopping(tmp_path: Path) -> None:
     port = service.start().port
     with socket.create_connection(("127.0.0.1", port)) as silent:
         with socket.create_connection(("127.0.0.1", port)) as half:
-            half.sendall(b"PUT /atoll/v12/x/layout HTTP/1.1\r\nContent-Length: 9\r\n\r\n")
+            half.sendall(b"PUT /atoll/v13/x/layout HTTP/1.1\r\nContent-Length: 9\r\n\r\n")
             began_s = time.monotonic()
             service.stop()
             assert time.monotonic() - began_s < 10

@@ -10,7 +10,6 @@ new release adds its folder:
 
 from __future__ import annotations
 
-import base64
 import json
 import shutil
 import socket
@@ -19,7 +18,6 @@ import tempfile
 import tomllib
 from pathlib import Path
 
-import msgspec
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -34,8 +32,7 @@ from atoll.common.protocol.invite import invite_to, write_invite
 from atoll.common.protocol.private import write_private
 from atoll.common.store.log import OtherVersion
 from atoll.common.store.log.entries import entry_name, seal
-from atoll.common.store.log.reader import blobs_of, read_run
-from atoll.common.store.log.versions import stored_model
+from atoll.common.store.log.reader import blobs_of
 from atoll.common.watcher import Poll
 from atoll.launcher.config.ports import free_port
 from atoll.launcher.config.run_file import parse, read_run_file, write_resolved
@@ -43,8 +40,7 @@ from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.template import run_file_text
 from atoll.learner.run_terms import terms_from
 from cli.served import command
-from syncer.client import RUN, SECRET, Client, Merger, begun, serving, settings_of
-from tiled import copy_of
+from syncer.client import RUN, SECRET, Merger, begun, serving, settings_of
 
 KEPT = Path(__file__).with_name("kept")
 REFUSED = "0.5.0"
@@ -84,22 +80,12 @@ def test_run_of_an_older_version_exports_what_that_version_did(
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_run_of_an_older_version_continues(tmp_path: Path, version: str) -> None:
+def test_syncer_leaves_a_run_of_an_older_version_unchanged(tmp_path: Path, version: str) -> None:
     shutil.copytree(KEPT / version / "state", tmp_path / RUN)
-    blobs = blobs_of(tmp_path, RUN)
-    found = stored_model(read_run(blobs))
-    assert found is not None
-    before = {p: copy_of(blobs.get, found.layout.tiles[p], e) for p, e in found.chains.items()}
-    with serving(tmp_path, SETTINGS) as service:
-        client = Client(service.address.port)
-        client.hello()
-        versions = {p: published.version for p, published in before.items()}
-        assert min(versions.values()) > 1
-        published = Merger(client, versions={**versions}).round()
-        assert published.version == versions[published.fragment] + 1
-        p = published.fragment
-        assert torch.equal(client.download(p, before[p]).values, client.download(p).values)
-        client.leave()
+    before = contents(tmp_path)
+    with pytest.raises(OtherVersion, match="export the run"), serving(tmp_path, SETTINGS):
+        pass
+    assert contents(tmp_path) == before
 
 
 @pytest.mark.parametrize("is_continued", [False, True])
@@ -141,9 +127,9 @@ def test_commands_refuse_a_run_of_0_5_and_change_nothing(
     assert contents(tmp_path) == before
 
 
-@pytest.mark.parametrize("trace", ["format", "first entry", "isotropic", "as_in_0_5"])
+@pytest.mark.parametrize("trace", ["format", "first entry", "isotropic"])
 def test_syncer_refuses_any_trace_of_0_5_before_it_writes(tmp_path: Path, trace: str) -> None:
-    """The last two are in a run that 0.6 has continued, and that has lost its first entry."""
+    """The last is in a run that 0.6 has continued, and that has lost its first entry."""
     store = tmp_path / RUN
     shutil.copytree(KEPT / (REFUSED if trace == "format" else "0.6.0") / "state", store)
     (store / entry_name(1)).unlink()
@@ -154,10 +140,6 @@ def test_syncer_refuses_any_trace_of_0_5_before_it_writes(tmp_path: Path, trace:
     elif trace == "isotropic":
         snapshot["merging"]["settings"]["rule"] = trace
         newest.write_bytes(seal(snapshot)[1])
-    elif trace == "as_in_0_5":
-        state = msgspec.msgpack.decode(base64.b64decode(snapshot["core"]))
-        state["length"]["data"] = trace
-        newest.write_bytes(seal(snapshot | {"core": msgspec.msgpack.encode(state)})[1])
     before = contents(tmp_path)
     with pytest.raises(OtherVersion, match=EXPORT_IT), serving(tmp_path, SETTINGS):
         pass

@@ -77,11 +77,10 @@ class Credit:
     work: float
     """The amount, in the unit of the run's length: usually samples."""
     position: int = 0
-    """If each site trains on a slice of every batch: how far the merged steps reach, in the order
-    of samples that all sites share. Otherwise 0."""
+    """How many samples into the seat's data the merged steps reach; 0 with leases."""
     whole_steps: float = 0.0
-    """If each site trains on a slice of every batch: all of the loop's steps up to this
-    pseudo-gradient, in whole batches. Four steps on half of each batch make 2."""
+    """All of the loop's steps up to this pseudo-gradient, in whole batches. Four steps on half of
+    each batch make 2."""
 
 
 @dataclass(frozen=True, slots=True)

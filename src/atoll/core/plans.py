@@ -29,6 +29,8 @@ class Remarks:
     rate_ceiling: float = 0.0
     """A copy of the site's learning-rate ceiling (`learner/scaled_steps.py`), so that the summary
     can show the peak learning rate; 0 if there is no ceiling."""
+    may_raise_beta2: bool = False
+    """Whether the site has an optimizer whose beta2 Atoll raises for a new model."""
 
 
 @dataclass(frozen=True, slots=True)

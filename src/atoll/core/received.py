@@ -30,13 +30,15 @@ class StreamWindow(NamedTuple):
     sketch: Sketch
 
 
-class Sliced(NamedTuple):
-    """The progress of a loop that trains on a slice of every batch (`workload/slices.py`).
-    Positions count samples, in the order that all sites share.
+class SeatProgress(NamedTuple):
+    """How far a site that reads no leases has come in its seat's data (`workload/seats.py`).
+    Positions count samples in the seat's order, including those that other seats train on.
     """
 
     seat: int = 0
-    """The site's numbered place in the run, which determines its slices."""
+    """The site's numbered place in the run."""
+    life: int = 0
+    """The site's life when it drew the batch. After rejoining, it may have to go back."""
     position: int = 0
     """The end of the last batch that the loop has trained on."""
     drawn: int = 0
@@ -56,16 +58,16 @@ class Received(NamedTuple):
     """The first batch of the window that `checksum` covers."""
     checksum: str = ""
     """The keyed checksum of the model's main input in the latest window; empty if there is none."""
-    stream_position: int = 0
-    """How far the site has read in its stream, if it has one (`workload/seats.py`)."""
     skipped: int = 0
     """How many steps in a row a GradScaler has skipped (`method/stalls.py`)."""
-    sliced: Sliced | None = None
-    """None unless the loop trains on slices of its batches (`workload/slices.py`)."""
+    progress: SeatProgress | None = None
+    """None if the site reads leases, or Atoll doesn't choose its batches."""
     input_checksums: tuple[str, ...] = ()
     """The checksum of each input that has varied between that window's batches."""
     stream_windows: tuple[StreamWindow, ...] = ()
     """The latest window of each stream that a plain loop reads."""
+    leased_samples: int = 0
+    """How many leased samples a step uses up (`workload/reserves.py`)."""
 
 
 NOTHING = Received()

@@ -44,6 +44,8 @@ Training = Literal["supervised", "reinforcement"]
 StartSetting = Literal["auto", "new", "pretrained"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """The *budget* is the run's length. A run file sets at most one of these keys."""
+MAX_ALONE_S = 1800.0
+"""How long a site of `atoll up` goes on without the syncer, by default."""
 LARGEST_BUDGET = 10**15
 """The budget is sent as JSON, where integers are exact up to 9 * 10**15."""
 SMALLEST_FACTOR = 0.1

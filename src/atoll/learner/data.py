@@ -5,33 +5,26 @@ The syncer hands out *leases*: ranges of positions in a shuffled order that all 
 trainer's loader, `learner.batches` and `learner.streams`. Samples count as read once they are
 drawn, so a crash may skip the few that a DataLoader had prefetched.
 
-The loop waits only for its first leases, up to a deadline. If it runs out later, it repeats samples
-in its own order, which is better than an idle GPU. Each time that happens, it doubles the number of
-leases that it asks for in advance.
+The syncer leases far ahead. If the leases run out all the same, the loop waits in `step`, while it
+still has enough for what its loader draws until then.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from torch.utils.data import DataLoader
-
 from atoll.core.arithmetic import ceil_div
 from atoll.core.workload.lease_reader import LeaseReader
-from atoll.core.workload.leases import MOST_IN_RESERVE
+from atoll.core.workload.leases import MOST_ASKED
 from atoll.core.workload.order import EpochOrder
 from atoll.learner.channel import Channel
 from atoll.learner.errors import DataError
 
-FIRST_LEASE_S = 10.0
-"""How long to wait for the first leases."""
 RESERVE_STEPS = 4
 """With several processes, a lease takes about this many steps to arrive."""
-log = logging.getLogger("atoll.learner")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,100 +42,72 @@ class DataGroup:
 
 
 class SharedSamples:
-    """Draws sample indices from this site's leases, or in the site's own order if it has none."""
+    """Draws sample indices from this site's leases, or in the site's own order if the run doesn't
+    lease out the dataset.
+    """
 
-    def __init__(self, channel: Channel, run_order: EpochOrder, own_order: EpochOrder):
+    def __init__(self, channel: Channel, order: EpochOrder):
         self._channel = channel
         """Has the syncer's latest news, including this site's leases, in `progress`."""
-        self._run_order = run_order
-        """The shuffled order that leases refer to. All sites have the same."""
-        self._own_order = own_order
-        """This site's private order, for when it has no leases."""
-        self._num_own = 0
-        """How many samples were drawn outside of leases: the position in `_own_order`."""
+        self._order = order
+        """With leases, the shuffled order that they refer to. Otherwise the site's own."""
+        self._positions: Sequence[int] = range(0)
+        """The positions in that order of the latest batch."""
+        self._num_prefetched = self._num_taken = 0
+        """The samples that the loader draws in advance, and those that this step has taken."""
+        self.step_samples = 0
+        """The samples that a step uses up, in all processes."""
         self.is_used = False
         """Whether any sample has been drawn."""
-        self._is_repeating = False
-        """Whether the leases weren't enough for the last draw."""
         self.reader = LeaseReader()
         """Remembers how far the leases have been read."""
-        self.is_leased = False
-        """Whether the run leases out this dataset to the site. `reserve` turns it on."""
         self.num_ahead = 0
-        """How many leases to ask for in advance."""
+        """How many leases to ask for in advance; 0 if the site gets none."""
 
     @property
     def num_samples(self) -> int:
         """The size of the dataset."""
-        return self._run_order.size
+        return self._order.size
 
     @property
-    def repeats(self) -> int:
-        """How many samples were drawn in the site's own order because the leases had run out."""
-        return self._num_own if self.is_leased else 0
+    def is_leased(self) -> bool:
+        """Whether the run leases out this dataset to the site. `reserve` turns it on."""
+        return self.num_ahead > 0
 
-    def reserve(self, num_samples: int) -> None:
-        """From now on, draw from leases, and ask for enough in advance to cover `num_samples`."""
-        samples_per_lease = self._channel.progress.lease_items
-        num_leases = ceil_div(num_samples, samples_per_lease)
-        self.num_ahead = min(MOST_IN_RESERVE, 1 + num_leases)
-        self.is_leased = True
+    def reserve(self, step_samples: int, num_prefetched: int) -> None:
+        """From now on, draw from leases, and ask for enough in advance to feed the loader."""
+        self.step_samples, self._num_prefetched = step_samples, num_prefetched
+        self.stepped()
 
-    def has_reserve(self) -> bool:
-        """Whether the leases that `reserve` asked for have arrived."""
-        return len(self._channel.progress.leases) >= self.num_ahead
+    def stepped(self) -> None:
+        """Adapt the reserve to the samples that a step has taken, which may be many batches."""
+        self.step_samples = self._num_taken or self.step_samples
+        num_samples = self._num_prefetched + RESERVE_STEPS * self.step_samples
+        num_leases = ceil_div(num_samples, max(1, self._channel.progress.lease_items))
+        self.num_ahead, self._num_taken = min(MOST_ASKED, 1 + num_leases), 0
+
+    def forget_step(self) -> None:
+        """Don't take what was drawn in this step as a guide to the next."""
+        self._num_taken = 0
 
     def take(self, batch_size: int, group: DataGroup) -> list[int]:
         """Draw the next batch of every group, and return the indices for `group`."""
         self.is_used = True
-        num_samples = batch_size * group.num_groups
-        leased = (
-            self.reader.draw(self._channel.progress.leases, num_samples) if self.is_leased else []
-        )
-        positions = [(self._run_order, position) for position in leased]
-        # Fill up the batch from the site's own order.
-        num_own = num_samples - len(positions)
-        positions += [(self._own_order, self._num_own + offset) for offset in range(num_own)]
-        self._num_own += num_own
-        self._note_repeating(num_own > 0)
-        of_this_group = positions[group.group :: group.num_groups]
-        return [order.at(position) for order, position in of_this_group]
+        num_samples, before = batch_size * group.num_groups, self._positions
+        self._num_taken += num_samples
+        if self.is_leased:
+            leased = self.reader.draw(self._channel.progress.leases, num_samples)
+            # A loader may draw without a lease, as when it prefetches after the run's end.
+            self._positions = [*leased, *(before or range(num_samples))][:num_samples]
+        else:
+            first = before[-1] + 1 if before else 0
+            self._positions = range(first, first + num_samples)
+        return [*map(self._order.at, self._positions[group.group :: group.num_groups])]
 
-    def take_lease(self, batch_samples: int) -> range:
-        """Draw a whole lease, and return its positions in the run's order. If there is none, the
-        range is empty, and the caller repeats one batch of `batch_samples`.
-        """
+    def take_lease(self) -> range:
+        """Draw a whole lease, and return its positions in the run's order; empty without one."""
         self.is_used = True
-        positions = self.reader.draw_lease(self._channel.progress.leases)
-        if not positions:
-            self._num_own += batch_samples
-        self._note_repeating(not positions)
-        return positions
-
-    def _note_repeating(self, is_repeating: bool) -> None:
-        """Log when the leases run out or come back. When they run out, double the reserve."""
-        if not self.is_leased or self._channel.progress.must_stop:  # no leases are expected
-            return
-        if is_repeating and not self._is_repeating:
-            self.num_ahead = min(MOST_IN_RESERVE, 2 * self.num_ahead)
-            trouble = self._channel.trouble  # why the syncer is unreachable, if it is
-            log.log(
-                logging.WARNING if trouble else logging.INFO,
-                "no shared data left for now (%s): repeating some items",
-                trouble or "the syncer's answer is slower than the steps",
-            )
-        elif self._is_repeating and not is_repeating:
-            log.info("got new shared data; %d samples repeated so far", self.repeats)
-        self._is_repeating = is_repeating
-
-
-def reserve_for(loader: DataLoader[Any], batch_samples: int, batches_per_step: int = 1) -> int:
-    """How many leased samples a loader needs in advance, so that it never runs out: those that it
-    prefetches, and those that are trained until a new lease arrives. `batch_samples` is the size of
-    one batch in all processes together.
-    """
-    num_prefetched = 1 + loader.num_workers * (loader.prefetch_factor or 0)
-    return batch_samples * (num_prefetched + RESERVE_STEPS * batches_per_step)
+        return self.reader.draw_lease(self._channel.progress.leases)
 
 
 @dataclass(frozen=True, slots=True)

@@ -118,6 +118,12 @@ class LearnerFacts:
         # Unlike `seed`, `own_seed` also changes when a new run continues an earlier one.
         return self._membership.own_seed(use=f"{self.name}/{self.incarnation}")
 
+    def seed_of_seat(self, seat: int) -> int:
+        """Like `data_seed`, but it stays the same when the seat's site is restarted or replaced."""
+        if self.terms.is_guest:  # it has no seat
+            return self.data_seed
+        return self._membership.own_seed(use=f"seat {seat}")
+
     # The learner is *over* once its `step()` returns False. The run may go on without it.
 
     @property

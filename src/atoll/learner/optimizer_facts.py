@@ -74,14 +74,23 @@ def with_optimizers(plan: Plan, optimizers: Sequence[Optimizer], ceiling: float)
     job = plan.job
     groups = [group for each in optimizers for group in each.param_groups]
     if optimizers:
-        # Read the default, because the groups may be in warm-up. DeepSpeed's optimizer has none.
-        default = getattr(optimizers[-1], "defaults", {}).get("lr")
-        rate = job.learning_rate or (default if isinstance(default, float) else 0.0)
+        rate = job.learning_rate or max(map(_peak_rate_of, optimizers))
         kind: Literal["adam", "sgd"] = "adam" if any(map(is_adam_like, groups)) else "sgd"
         job = replace(job, optimizer=kind, learning_rate=rate)
     has_ceiling = job.optimizer == "adam" and ceiling < math.inf
-    remarks = replace(plan.remarks, rate_ceiling=ceiling if has_ceiling else 0.0)
+    may_raise_beta2 = any(is_known_to_scale(each) and adam_groups(each) for each in optimizers)
+    remarks = replace(
+        plan.remarks, rate_ceiling=ceiling if has_ceiling else 0.0, may_raise_beta2=may_raise_beta2
+    )
     return replace(plan, job=job, remarks=remarks)
+
+
+def _peak_rate_of(optimizer: Optimizer) -> float:
+    """The config's learning rate; 0 if it is unknown. The present one may be in warm-up."""
+    default = getattr(optimizer, "defaults", {}).get("lr")  # DeepSpeed's optimizer has none
+    # Schedulers note where they start from, and `OneCycleLR` also its peak.
+    rates = [each.get("max_lr", each.get("initial_lr", default)) for each in optimizer.param_groups]
+    return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
 
 
 def rate_of(optimizer: Optimizer) -> float:

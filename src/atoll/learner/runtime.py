@@ -7,8 +7,8 @@ about the run, such as `progress` and `terms`, come from its base class (`learne
 The loop calls `step()` after each optimizer step. That moment between two steps is a *boundary*.
 There, `step()` copies the fragments (parts of the model) that are due for a merge, installs merged
 ones, and reports to the *driver* (`driver.py`), the thread that talks to the syncer. It never waits
-for the network, the syncer, another learner or the GPU, until this site has no more data to train
-on. The driver shares its state through a `Channel`.
+for the network, the syncer, another learner or the GPU, until this site has no samples left to
+train on. The driver shares its state through a `Channel`.
 
 A site may train with several processes, which each have a runtime. `processes` does the copying and
 installing, at the same boundary in all of them. The *supervisor* is `atoll run`, if that has
@@ -58,7 +58,7 @@ from atoll.core.reasons import Reason
 from atoll.core.received import Received
 from atoll.core.workload.order import EpochOrder
 from atoll.learner.change_printer import ChangePrinter
-from atoll.learner.data import FIRST_LEASE_S, SharedSamples
+from atoll.learner.data import SharedSamples
 from atoll.learner.device_scalars import Scalar, one_number
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.together import Together
@@ -76,6 +76,9 @@ PRINT_CHANGES_EVERY = 16
 OTHER_SIZE = (
     "the run shares %d items, but this data has %d: this site reads all of it, in its own order. "
     "To divide it among the sites, set dataset_items or num_streams in [run] to that number"
+)
+NO_LEASES = (
+    "%s has trained all samples that it was given, and waits for the syncer to give it more: %s"
 )
 log = logging.getLogger("atoll.learner")
 
@@ -160,8 +163,13 @@ class LearnerRuntime(LearnerFacts):
             self._spot_checks.stepped()
             if self._counters.step % PRINT_CHANGES_EVERY == 1 and self._has_driver:
                 self._change_printer.print_new(self._channel.progress, self._reporter.received)
+        if self._reporter.leased is not None:
+            self._reporter.leased.stepped()
         self._is_in_boundary = True
-        self._processes.cross_boundary(self._reporter.report())  # copies and installs fragments
+        report = self._reporter.report()
+        self._processes.cross_boundary(report)  # copies and installs fragments
+        if self._processes.lacks_leases(report):
+            self._wait_for_leases()
         if self._processes.must_stop:
             self._wait_while_out_of_data()
         self._is_in_boundary = False
@@ -218,6 +226,25 @@ class LearnerRuntime(LearnerFacts):
         site.report(outcome or Crashed())
         raise LearnerOverError(self.why_over, retryable=isinstance(outcome, Crashed))
 
+    def _wait_for_leases(self) -> None:
+        """Wait until this site has samples for its next steps, or the loop has to stop."""
+        channel, report = self._channel, self._reporter.report()
+        began_s, has_said_why = time.monotonic(), False
+
+        def is_wait_over() -> bool:
+            nonlocal has_said_why
+            if channel.trouble and self._has_driver and not has_said_why:
+                log.warning(NO_LEASES, self.name, channel.trouble)
+                has_said_why = True
+            must_stop = channel.progress.must_stop or channel.progress.is_over
+            return must_stop or not (
+                self._processes.lacks_leases(report) and self.should_continue()
+            )
+
+        self._processes.idle_until(report, is_wait_over)
+        if self._counters.last_step_at_s:  # don't count the wait as part of a step
+            self._counters.last_step_at_s += time.monotonic() - began_s
+
     def _wait_while_out_of_data(self) -> None:
         """This site has trained on all of its data. Keep sending its remaining work, until the run
         is over or assigns it more data.
@@ -244,7 +271,8 @@ class LearnerRuntime(LearnerFacts):
         is_over = self._channel.progress.is_over or self.has_ended
         if is_over and not self._has_final_model:
             # Wait until the loop has to end. The driver gives up if nothing arrives.
-            self._wait_for(lambda: False, limit_s=math.inf)
+            report = self._reporter.report()
+            self._processes.wait(report, lambda: not self.should_continue(), math.inf)
             self.should_continue()  # called because it installs the final model, or raises
 
     def refresh_with(self, refresh: Callable[[Sequence[str]], None]) -> None:
@@ -259,27 +287,29 @@ class LearnerRuntime(LearnerFacts):
 
     # ------------------------------------------------------------ data
 
-    def shared_samples(self, num_samples: int, reserve: int) -> SharedSamples:
+    def shared_samples(
+        self, num_samples: int, step_samples: int, num_prefetched: int
+    ) -> SharedSamples:
         """Return the source of sample indices for a dataset of this size.
 
         A *lease* is a range of samples that the syncer assigns to this site. If the run leases out
-        this dataset, ask for enough leases to cover `reserve` samples, and wait up to
-        `FIRST_LEASE_S` for them. Otherwise the indices come in this site's own order.
+        this dataset, ask for enough leases for the first steps and the loader's prefetching, and
+        wait for them. Otherwise the indices come in this site's own order.
         """
         leased = self._reporter.leased
         if leased is not None and leased.num_samples == num_samples:
             return leased
-        run_order = EpochOrder(num_samples, self.run_seed)
-        samples = SharedSamples(self._channel, run_order, EpochOrder(num_samples, self.data_seed))
         num_shared = self.terms.dataset_items  # 0 if the run file doesn't give a size
         if num_shared not in (0, num_samples):
             log.warning(OTHER_SIZE, num_shared, num_samples)
         elif self._channel.progress.lease_items:  # the size of a lease; 0 if there are no leases
+            samples = SharedSamples(self._channel, EpochOrder(num_samples, self.run_seed))
             self._reporter.leased = samples
-            samples.reserve(reserve)
+            samples.reserve(step_samples, num_prefetched)
             self._processes.cross_boundary(self._reporter.report())  # which asks for the leases
-            self._wait_for(samples.has_reserve, FIRST_LEASE_S)
-        return samples
+            self._wait_for_leases()
+            return samples
+        return SharedSamples(self._channel, EpochOrder(num_samples, self.data_seed))
 
     @property
     def ignores_leases(self) -> bool:
@@ -291,17 +321,6 @@ class LearnerRuntime(LearnerFacts):
         is_drawing = self._reporter.leased is not None and self._reporter.leased.is_used
         # With several processes, only rank 0 may be reading the loader, so only check there.
         return bool(has_leases) and not is_drawing and self._has_driver
-
-    @property
-    def repeated_items(self) -> int:
-        """How many samples were repeated because no leased ones were available."""
-        return self._reporter.leased.repeats if self._reporter.leased else 0
-
-    def _wait_for(self, is_ready: Callable[[], bool], limit_s: float) -> None:
-        """Wait between two steps until `is_ready()` is true, or the loop has to end."""
-        self._processes.wait(
-            self._reporter.report(), lambda: is_ready() or not self.should_continue(), limit_s
-        )
 
     # ------------------------------------------------------------ pauses, and the rest of the API
 

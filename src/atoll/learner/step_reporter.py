@@ -49,7 +49,10 @@ class StepReporter:
             steps_ahead=0 if self.is_out_of_data else self._processes.steps_ahead,
             lease=self.leased.reader.lease if self.leased else 0,
             ahead=self.leased.num_ahead if self.leased else 0,
-            received=self.received._replace(skipped=counters.skipped),
+            received=self.received._replace(
+                skipped=counters.skipped,
+                leased_samples=self.leased.step_samples if self.leased else 0,
+            ),
         )
 
     def send_limit_s(self) -> float:

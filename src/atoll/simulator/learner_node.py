@@ -25,7 +25,8 @@ from typing import TYPE_CHECKING
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.learner.state import JOINING, OVER, TRAINING
-from atoll.core.workload.lease_reader import LeaseReader
+from atoll.core.received import Received
+from atoll.core.workload.lease_reader import LeaseReader, lacks_leases
 from atoll.simulator.learner_process import RECONNECT_S, LearnerProcess
 from atoll.simulator.network import SiteSpec
 from atoll.tensors.needs import MAX_BUFFERS
@@ -90,8 +91,7 @@ class LearnerNode(LearnerProcess):
         """The loop's smoothed estimate of its step time; 0 until it has one."""
         self.leases = LeaseReader()
         """Tracks how far the loop has read the blocks of the dataset that it was given."""
-        self.repeats = 0
-        """How many samples the loop has repeated because it had too few leased samples."""
+        self._waits_for_leases = False
 
     # ------------------------------------------------------------ pausing and ending the loop
 
@@ -136,6 +136,9 @@ class LearnerNode(LearnerProcess):
             self._has_agreed_to_stop = False
             self._schedule_step()
             self._after(0.0, self._boundary)
+        if self._waits_for_leases and not self._lacks_leases:
+            self._waits_for_leases = False
+            self._schedule_step()
         if self._is_idle and (self.queued or self.cuts or self.installs):
             self._schedule_idle_boundary()
 
@@ -159,7 +162,18 @@ class LearnerNode(LearnerProcess):
     # ------------------------------------------------------------ the training loop
 
     def _schedule_step(self) -> None:
+        self._waits_for_leases = self._lacks_leases
+        if not self._waits_for_leases:
+            self._begin_step()
+
+    def _begin_step(self) -> None:
         self._after(self._draw_step_s(), self._finish_step)
+
+    @property
+    def _lacks_leases(self) -> bool:
+        """Whether the loop has to wait for more samples before its next step."""
+        lease, num_wanted = self._current_lease_and_num_wanted()
+        return not self._must_stop and lacks_leases(self.core.state.run.leases, lease, num_wanted)
 
     def _draw_step_s(self) -> float:
         """Draw the duration of the next step."""
@@ -183,7 +197,7 @@ class LearnerNode(LearnerProcess):
     @property
     def _is_idle(self) -> bool:
         """Whether the loop isn't training, so that orders needn't wait for the end of a step."""
-        return self.has_stopped or self.core.state.phase != TRAINING
+        return self.has_stopped or self._waits_for_leases or self.core.state.phase != TRAINING
 
     def _finish_step(self) -> None:
         """Finish one optimizer step and schedule the next. A stalled loop tries again later."""
@@ -242,13 +256,12 @@ class LearnerNode(LearnerProcess):
                 self.installs[order.fragment] = order
 
     def _use_data(self) -> None:
-        """Record which leased samples the step used. If there were too few, count repeats."""
+        """Record which leased samples the step used."""
         if self._reads_leases:
             state = self.core.state
             positions = self.leases.draw(state.run.leases, SAMPLES_PER_STEP)
             tokens_since_joining = self.tokens - state.tokens_before
             self.world.data.record(self.name, state.incarnation, tokens_since_joining, positions)
-            self.repeats += SAMPLES_PER_STEP - len(positions)
 
     @property
     def _reads_leases(self) -> bool:
@@ -287,9 +300,15 @@ class LearnerNode(LearnerProcess):
             steps_ahead=self._steps_until_stopped(),
             lease=lease,
             ahead=num_leases_wanted,
-            received=payload.received(self.name),
+            received=self._received(),
         )
         self.tell(boundary)
+
+    def _received(self) -> Received:
+        received = self.world.payload.received(self.name)
+        return (
+            received._replace(leased_samples=SAMPLES_PER_STEP) if self._reads_leases else received
+        )
 
     def _steps_until_stopped(self) -> int:
         """How many more steps the loop would finish if it were told to stop now."""

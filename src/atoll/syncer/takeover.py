@@ -12,7 +12,7 @@ from atoll.common.protocol.passes import run_id
 from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import Fenced, documents
-from atoll.common.store.log.core_state import saved_state
+from atoll.common.store.log.core_state import check_resumable, saved_state
 from atoll.common.store.log.identity import check_run
 from atoll.common.store.log.moving import moved_to
 from atoll.common.store.log.reader import Recovered, blobs_of, read_run_in
@@ -50,6 +50,8 @@ def acquire_run(
         raise Fenced("its syncer came back while this standby was taking over")
     if recovered.snapshot is not None:
         saved_state(recovered.snapshot)  # refuse an unreadable run before writing to its log
+    for entry in recovered.entries:
+        check_resumable("its log", entry.format)
     writer = take_over(blobs, recovered)
     if isinstance(blobs, FolderBlobs):
         blobs.remove_leftovers()

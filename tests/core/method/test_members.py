@@ -22,7 +22,7 @@ from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.states import FINISHING, INITIAL, LEFT, TRAINING
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.workload.leases import MOST_IN_RESERVE
+from atoll.core.workload.leases import MOST_ASKED
 from atoll.simulator.invariants import check_syncer
 from pair import (
     LAYOUT,
@@ -582,7 +582,7 @@ def test_repeated_request_gets_no_more_leases() -> None:
     assert want(syncer, "a", 2) == [0, 1]
     assert want(syncer, "a", 2) == []
     assert want(syncer, "a", 2, lease=1) == [0, 1, 2]
-    assert len(want(syncer, "a", 1000)) == 1 + MOST_IN_RESERVE
+    assert len(want(syncer, "a", 1000)) == 1 + MOST_ASKED
 
 
 def test_lease_is_sent_only_after_it_is_durable() -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from atoll.core import events as ev
 from atoll.core.job import Data, Job
-from atoll.core.plans import Plan
+from atoll.core.plans import Plan, Remarks
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
 from atoll.core.settings import SettingsError
 from atoll.simulator.payload import Payload
@@ -167,7 +168,8 @@ def test_new_models_beta2_follows_its_batch(kind: str, accumulation: int, power:
     run, loops = started(1, 1, 1, 1, budget_tokens=0)
     loops.kinds = dict.fromkeys("abcd", kind)
     job = Job(Data(1, digest="same"), accumulation, steps=1000, optimizer="adam")
-    loops.plans = dict.fromkeys("abcd", Plan.of(job, num_sites=4))
+    plan = replace(Plan.of(job, num_sites=4), remarks=Remarks(may_raise_beta2=True))
+    loops.plans = dict.fromkeys("abcd", plan)
     run.until(lambda: run["a"].step > 0)
     assert run["a"].core.state.run.scaling.beta2_power == power
     assert ("from 0.95 to 0.987" in "".join(run.syncer.status()["changes"])) == (power < 1)

@@ -26,7 +26,9 @@ def test_lives_get_different_blocks_and_passes_follow_each_other() -> None:
     assert [granted(book, life) for life in (1, 2)] == [0, 1] and book.epoch == 0
     assert granted(book, 1) == 2 and book.epoch == 1
     granted(book, 1)
-    assert [lease.places for lease in book.to_read(1)] == [range(10), range(20, 25), range(25, 35)]
+    assert book.to_read(1) == (Granted(1, 0, 10), Granted(3, 20, 5), Granted(4, 25, 10))
+    granted(book, 1)
+    assert book.to_read(1)[-1] == Granted(4, 25, 10, num_leases=2)
 
 
 def test_site_with_larger_batches_gets_blocks_that_begin_and_end_with_them() -> None:
@@ -69,7 +71,7 @@ def test_blocks_of_a_life_that_ends_are_granted_first_and_begun_ones_are_counted
 
 
 @given(
-    actions=st.lists(st.tuples(st.sampled_from("gggde"), st.integers(1, 3)), max_size=40),
+    actions=st.lists(st.tuples(st.sampled_from("gggdet"), st.integers(1, 3)), max_size=40),
     num_before_snapshot=st.integers(0, 40),
 )
 def test_snapshot_and_log_lose_no_block_and_hold_none_twice(
@@ -83,6 +85,8 @@ def test_snapshot_and_log_lose_no_block_and_hold_none_twice(
             restored.note_saved(book.next_number - 1, life, book.held_by(life)[-1].blocks)
         elif action == "e":
             book.give_back(life)
+        elif action == "t" and book.held_by(life):
+            book.take_back(life)
         elif book.held_by(life):
             blocks = book.held_by(life)[0].blocks
             done += blocks
@@ -96,7 +100,7 @@ def test_snapshot_and_log_lose_no_block_and_hold_none_twice(
 
 
 def test_reader_goes_through_its_leases_and_returns_less_if_they_run_out() -> None:
-    reader, leases = LeaseReader(), (Granted(3, 0, 4), Granted(7, 20, 4))
+    reader, leases = LeaseReader(), (Granted(3, 0, 4), Granted(6, 20, 2, num_leases=2))
     assert (reader.draw(leases, 4), reader.lease) == ([0, 1, 2, 3], 3)
     assert (reader.draw(leases, 3), reader.lease) == ([20, 21, 22], 7)
     assert reader.draw(leases, 3) == [23]

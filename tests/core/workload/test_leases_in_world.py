@@ -1,4 +1,4 @@
-"""Leases in a whole simulated run: no item is lost, and learners always have data."""
+"""Leases in a whole simulated run: no item is lost, and a reserve outlasts an outage."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
 from atoll.core.workload.leases import Lease, LeaseBook
+from atoll.core.workload.reserves import MOST_LEASES
 from atoll.simulator.learner_node import SAMPLES_PER_STEP
 from atoll.simulator.payload import Payload
 from pair import FAST, ROUGH, Run, sail
@@ -56,8 +57,6 @@ def test_without_failures_every_item_of_a_pass_is_trained_once() -> None:
     assert times_trained(run) == [1] * ITEMS
     assert unmerged_items(run) == []
     assert book_of(run).repeated_samples == 0
-    steps = sum(node.step for node in run.world.learners.values())
-    assert sum(node.repeats for node in run.world.learners.values()) <= 2 * SAMPLES_PER_STEP, steps
 
 
 def test_unmerged_items_of_a_killed_learner_are_trained_by_others() -> None:
@@ -95,30 +94,45 @@ def test_every_item_is_merged_despite_many_failures(seed: int) -> None:
 def test_lost_grants_are_sent_again() -> None:
     run = sail([1.0, 1.0], replace(FAST, loss=0.4), DATA)
     run.go(120.0)
-    for node in run.world.learners.values():
-        before = node.repeats
-        run.until(lambda node=node: bool(node.core.state.run.leases), 30.0)  # type: ignore[misc]
-        assert node.repeats - before < 30 * SAMPLES_PER_STEP
+    assert all(node.step > 80 for node in run.world.learners.values())
     assert book_of(run).first_new_block > 10
 
 
-def test_learner_without_a_link_repeats_its_data() -> None:
-    run = sail([1.0, 1.0], run=DATA | {"max_away_s": 1000.0})
-    run.at_rest()
-    run.go(10.0)
-    repeats, steps = run["a"].repeats, run["a"].step
-    run["a"].cut_link()
-    run.go(8.0)
-    assert run["a"].repeats == repeats, "it still has two leases"
-    run.go(30.0)
-    assert run["a"].step >= steps + 36
-    repeats = run["a"].repeats
-    assert repeats > SAMPLES_PER_STEP * 10
-    run["a"].restore_link()
-    run.go(20.0)
-    repeats = run["a"].repeats
-    run.go(20.0)
-    assert run["a"].repeats == repeats, "it has leases again"
+ONE_EPOCH = DATA | {"dataset_items": 2400, "budget_tokens": 0, "budget_steps": 600}
+"""At two sites, it takes 300 s."""
+
+
+def share_trained(run: Run) -> float:
+    run.until(lambda: run.world.syncer.core.state.outcome is not None, 2000.0)
+    return sum(index in run.world.data.items for index in range(2400)) / 2400
+
+
+@pytest.mark.parametrize(("outage_s", "num_steps"), [(60, range(58, 62)), (400, range(75, 115))])
+def test_sites_train_half_of_the_rest_without_a_syncer_and_then_wait(
+    outage_s: float, num_steps: range
+) -> None:
+    run = sail([1.0, 1.0], run=ONE_EPOCH)
+    before = run.go(100.0)["a"].step
+    run.world.syncer.kill()
+    assert run.go(outage_s)["a"].step - before in num_steps
+    run.world.syncer.start()
+    assert share_trained(run) > 0.97
+
+
+@pytest.mark.parametrize("trouble", ["kill", "evaluate"])
+def test_reserve_that_its_site_will_not_read_goes_to_the_other(trouble: str) -> None:
+    """Otherwise the other would begin a second epoch, and 17% would never be read."""
+    run = sail([1.0, 1.0], run=ONE_EPOCH | {"max_away_s": 1000.0})
+    site = run.go(100.0)["b"]
+    site.kill() if trouble == "kill" else site.evaluate(450.0)
+    assert share_trained(run) > 0.95
+
+
+def test_sites_move_through_the_dataset_together() -> None:
+    run = sail([1.0, 1.0], run=ONE_EPOCH)
+    for _ in range(28):
+        a, b = (run.go(5.0)[name].core.state.run.leases[0].first_sample for name in "ab")
+        assert abs(a - b) < 0.1 * 2400
 
 
 def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
@@ -139,11 +153,8 @@ def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
     syncer.kill()
     run.world.syncer.start()
     run.go(15.0)
-    repeats = [node.repeats for node in run.world.learners.values()]
-    run.go(30.0)
-    assert [node.repeats for node in run.world.learners.values()] == repeats, (
-        "a learner has no lease"
-    )
+    steps = run["a"].step
+    assert run.go(30.0)["a"].step >= steps + 28, "it has waited for a lease"
     run.until(lambda: first_pass_is_over(run), 600.0)
     assert unmerged_items(run) == []
 
@@ -174,3 +185,9 @@ def test_run_that_continues_another_leaves_out_the_rows_that_were_read() -> None
     run.world.syncer.start()
     book = book_of(run.go(1.0))
     assert book.first_new_block * book.block_size >= ITEMS // 2 and not book.returned
+
+
+def test_reserve_has_a_limit_however_fast_the_steps_are() -> None:
+    endless = DATA | {"lease_items": SAMPLES_PER_STEP, "budget_tokens": 0, "budget_steps": 10**9}
+    run = sail([0.1], run=endless).go(12.0)
+    assert 0.8 * MOST_LEASES < len(book_of(run).reserve_of(1)) <= MOST_LEASES

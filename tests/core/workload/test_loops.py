@@ -18,6 +18,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
 from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
+from atoll.core.workload.batch_check import NO_SCRIPT_ENDED
 from atoll.core.workload.dealing import LoaderState
 from atoll.core.workload.loop_orders import IS_LATE
 from atoll.core.workload.slice_sizes import slices_for
@@ -69,14 +70,14 @@ class Scripts(Payload):
     def start(self, learner: str) -> None:
         plan = self.plans[learner]
         slicer = Slicer(plan.job, plan.assignment, lambda: self.run[learner].core.state.run)
-        batches = slicer.epoch(LoaderState(self, self, 10**6, 32, 0), 0, 0, 0)
+        batches = slicer.epoch(LoaderState(self, lambda _: self, 10**6, 32), 0, 0, 0)
         self._readers[learner] = slicer, batches
 
     def metrics(self, learner: str) -> dict[str, float]:
         return {LEARNING_RATE_METRIC: 1 - self.run[learner].step / NUM_STEPS}
 
     def received(self, learner: str) -> Received:
-        return Received(sliced=self._readers[learner][0].progress)
+        return Received(progress=self._readers[learner][0].progress)
 
     def step(self, learner: str) -> int:
         node, (slicer, batches) = self.run[learner], self._readers[learner]
@@ -186,8 +187,25 @@ def test_loop_that_changes_seats_does_not_train_its_last_slices_again() -> None:
     scripts.assert_each_sample_once(num_lost_steps=6)
 
 
-def test_oldest_loop_leads_once_every_site_has_been_restarted() -> None:
+def test_restarted_loops_stop_at_the_length_and_their_rate_follows_what_is_left() -> None:
     scripts = Scripts(4, 4)
+    scripts.plans = dict.fromkeys("ab", loop(learning_rate=1.0))
+    run, shown = scripts.run, []
+    for name in "ab":
+        run.go(60)[name].kill()
+        run[name].revive()
+    for _ in range(6):
+        shown.append(run.go(10).syncer.status()["share_trained"])
+        limit = run["a"].core.state.run.scaling.learning_rate_limit
+        assert limit == pytest.approx(1 - shown[-1], abs=0.1)
+    scripts.finish()
+    scripts.assert_each_sample_once(num_lost_steps=6)
+    assert shown == sorted(shown) and NO_SCRIPT_ENDED in run.syncer.status()["findings"]
+
+
+def test_oldest_loop_leads_once_every_site_has_been_restarted_if_the_length_is_unknown() -> None:
+    scripts = Scripts(4, 4)
+    scripts.plans = dict.fromkeys("ab", loop(steps=0))
     run = scripts.run
     for name in "ab":
         run.go(60)[name].kill()
@@ -203,6 +221,7 @@ def test_length_stays_known_if_every_loop_resumes_from_its_own_checkpoint() -> N
     scripts = Scripts(4, 4)
     run = scripts.run.go(140)
     for name in "ab":
+        scripts.plans[name] = loop(has_checkpoint=True)
         run[name].kill()
         run[name].revive()
     run.until(lambda: 50 <= run["a"].step < 60, 300)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -136,7 +136,6 @@ def test_leases_cover_the_data_once_per_pass(
     second = pull(learner, reader, ITEMS // 4)
     assert sorted(first) == sorted(second) == list(range(ITEMS))
     assert first != second, "every pass is mixed anew"
-    assert learner.repeated_items == 0
 
 
 def test_all_learners_use_the_same_order(syncer: Lender, join: Callable[[], Learner]) -> None:
@@ -149,7 +148,7 @@ def test_all_learners_use_the_same_order(syncer: Lender, join: Callable[[], Lear
 def test_a_batch_may_span_leases(syncer: Lender, join: Callable[[], Learner]) -> None:
     learner = join()
     items = pull(learner, learner.batches(Numbers(), 10), 6)
-    assert sorted(items) == list(range(ITEMS)) and learner.repeated_items == 0
+    assert sorted(items) == list(range(ITEMS))
 
 
 def test_second_loop_goes_on_where_the_first_has_stopped(join: Callable[[], Learner]) -> None:
@@ -176,46 +175,33 @@ def test_streams_come_once_per_pass_and_an_empty_one_is_refused(
 # ---------------------------------------------------------------- without leases
 
 
-def test_training_continues_without_new_leases(
-    syncer: Lender, join: Callable[[], Learner], caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("accumulation", [1, 4])
+def test_loop_without_leases_waits_says_why_and_repeats_nothing(
+    accumulation: int, syncer: Lender, join: Callable[[], Learner], caplog: pytest.LogCaptureFixture
 ) -> None:
-    learner = join()
-    reader = learner.batches(Numbers(), 4)
-    pull(learner, reader, 1)
+    syncer.dataset_items = 600
+    learner, items = join(), list[int]()
+    reader = learner.batches(range(600), 4)
+
+    def train(num_batches: int) -> None:
+        while len(items) < 4 * num_batches:
+            items.extend(item for batch in islice(reader, accumulation) for item in batch.tolist())
+            learner.step(tokens=8)
+
+    train(8)
     syncer.lends = False
-    syncer.cut_all()
-    caplog.set_level(logging.INFO, "atoll.learner")
-    slowest_s = 0.0
-    for _ in range(40):
-        began_s = time.monotonic()
-        next(reader)
-        slowest_s = max(slowest_s, time.monotonic() - began_s)
-        learner.step(tokens=8)
-    assert slowest_s < 1.0, "nothing waits for a lease"
-    assert 20 * 4 < learner.repeated_items < 40 * 4
-    assert len([1 for each in caplog.records if "repeating some" in each.message]) == 1
+    loop = threading.Thread(target=train, args=(140,))
+    loop.start()
+
+    def has_said_why() -> bool:
+        syncer.cut_all()
+        return "waits for the syncer" in caplog.text
+
+    until(has_said_why, "the wait", LIMIT_S)
+    assert len(items) < 200
     syncer.lends = True
-    repeats = 0
-
-    def train_on() -> bool:
-        nonlocal repeats
-        repeats = learner.repeated_items
-        next(reader)
-        learner.step(tokens=8)
-        return learner.repeated_items == repeats
-
-    until(train_on, "new leases", LIMIT_S)
-    assert "got new shared data" in caplog.text
-
-
-def test_first_batch_waits_for_a_lease_up_to_a_limit(
-    syncer: Lender, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("atoll.learner.runtime.FIRST_LEASE_S", 0.2)
-    syncer.lends = False
-    learner = join()
-    assert len(next(learner.batches(Numbers(), 4))) == 4
-    assert learner.repeated_items == 4
+    loop.join(LIMIT_S)
+    assert len(items) == len(set(items)) == 560
 
 
 @pytest.mark.parametrize("dataset_items", [0, 61])
@@ -234,7 +220,7 @@ def test_unleased_dataset_is_read_in_the_learners_own_order(
         if len(items) == ITEMS:
             break
     assert sorted(items) == list(range(ITEMS))
-    assert learner.repeated_items == 0 and not syncer.heard[-1].ahead
+    assert not syncer.heard[-1].ahead
     assert ("shares 61 items, but this data has 60" in caplog.text) == bool(dataset_items)
 
 
@@ -343,7 +329,8 @@ def test_forked_workers_have_no_sockets_of_the_learner(
 
 def test_remaining_learner_takes_over_the_leases_of_the_other(tmp_path: Path) -> None:
     def blocks(learner: Learner) -> set[int]:
-        return {lease.first_sample for lease in learner._runtime._channel.progress.leases}
+        leases = learner._runtime._channel.progress.leases
+        return {each.places_of(number).start for each in leases for number in each.numbers}
 
     world = World(tmp_path, tls=False)
     run = {"run": "reef", "budget_tokens": 10**9, "max_away_s": 2.0}

@@ -56,12 +56,14 @@ class Process:
     progress: float = 0.0
     run_seed, terms = 7, RunTerms(ProtocolSettings(M=2), has_length=False)
 
-    def shared_samples(self, num_rows: int, reserve: int) -> SharedSamples:
-        orders = EpochOrder(num_rows, 0), EpochOrder(num_rows, 1)
-        rows = SharedSamples(Channel(progress=self.run_progress), *orders)
+    def shared_samples(self, num_rows: int, *amounts: int) -> SharedSamples:
+        rows = SharedSamples(Channel(progress=self.run_progress), EpochOrder(num_rows, 0))
         if self.run_progress.lease_items:
-            rows.reserve(reserve)
+            rows.reserve(*amounts)
         return rows
+
+    def seed_of_seat(self, seat: int) -> int:
+        return 100 + seat
 
     def dealer(self, job: Job, rules: RunRules = RunRules(2)) -> Dealer:  # noqa: B008
         return Dealer(self, job, assign(job, rules))  # type: ignore[arg-type]
@@ -95,7 +97,9 @@ def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int
         book.note_saved(lease.number, site, lease.blocks)
     read = Counter[int]()
     for site, loaders in enumerate(sites):
-        leases = [lease for lease in book.to_read(site) if lease.first_sample < 2 * len(ROWS)]
+        places = {each.number: book.positions_of(each.blocks) for each in book.held_by(site)}
+        leases = [Granted(number, at.start, len(at)) for number, at in places.items()]
+        leases = [lease for lease in leases if lease.first_sample < 2 * len(ROWS)]
         leases.append(Granted(book.next_number, 2 * len(ROWS), size))  # where we stop
         for loader in loaders:
             torch.manual_seed(site)
@@ -137,6 +141,33 @@ def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -
         orders.append([row for batch in islice(epochs_of(loader), len(loader)) for row in batch])
     assert sum(one == other for one, other in zip(*orders, strict=False)) < 20
     assert all(len(set(order)) > 0.7 * len(ROWS) for order in orders)
+
+
+@pytest.mark.parametrize("is_restarted", [True, False], ids=["restarted", "rejoined"])
+def test_site_with_its_own_data_continues_where_its_merged_work_ends(is_restarted: bool) -> None:
+    def start(run: RunProgress) -> tuple[Process, Dealer, Iterator[list[int]]]:
+        loader, process = loader_of(batch_size=4, shuffle=True), Process(run, data_seed=run.life)
+        dealer = process.dealer(job_of(loader))
+        dealer.set_main_loader(loader)
+        next(iter(loader))  # trainers peek
+        return process, dealer, epochs_of(loader)
+
+    def train(num_steps: int) -> list[int]:
+        rows = []
+        for batch in islice(batches, num_steps):
+            rows += batch
+            dealer.count_batches()
+        return rows
+
+    process, dealer, batches = start(RunProgress(seat=1, life=1))
+    merged = train(40)
+    assert dealer.slicer.progress is not None
+    later = RunProgress(seat=1, life=2, position=dealer.slicer.progress.position)
+    train(20)
+    process.run_progress = later
+    if is_restarted:
+        process, dealer, batches = start(later)
+    assert sorted(merged + train(61)) == ROWS
 
 
 @pytest.mark.parametrize("num_alone", [0, 21])
@@ -291,6 +322,34 @@ def test_slices_add_up_to_each_row_once_in_every_later_epoch(kind: str) -> None:
     assert counts.keys() == {*ROWS} and counts.total() == len(ROWS) + 2, "the short batch overlaps"
 
 
+@pytest.mark.parametrize("num_processes", [1, 2])
+def test_each_site_gets_every_position_of_a_sorted_batch(num_processes: int) -> None:
+    """The second site may have two processes, which each have every other sample."""
+    places, halves = Counter[int](), (BatchSlice(0, 0.5), BatchSlice(0.5, 1))
+    for number in range(40):
+        ours, theirs = (Stretch(0, 16, half, 4).part_of(number) for half in halves)
+        first = ours.of(range(16), 2)
+        ranks = [range(rank, 16, num_processes) for rank in range(num_processes)]
+        second = [place for batch in ranks for place in theirs.of(batch, 2)]
+        assert len(first) == 8 and first == sorted(first)
+        assert sorted(first + second) == list(range(16))
+        places.update(first)
+    assert all(16 <= places[place] <= 24 for place in range(16))
+
+
+def test_loader_that_skips_batches_to_restore_its_state_stays_divided() -> None:
+    """As torchdata's `StatefulDataLoader` does with a sampler that has no state."""
+    loader = loader_of(batch_size=8, shuffle=True)
+    epoch = iter(loader)
+    list(islice(epoch._sampler_iter, 30))
+    next(epoch)
+    dealer = followed(nn.Linear(1, 1), BatchSlice(0, 0.5))
+    for _ in epoch:
+        dealer.count_batches()
+    assert dealer.slicer.num_trained == len(loader)
+    assert {len(batch) for batch in islice(loader, 50)} == {4}
+
+
 def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:
     model, training = nn.Linear(1, 1), loader_of(batch_size=8, shuffle=True)
     held_out = loader_of(rows=range(1, 67), batch_size=8)
@@ -327,7 +386,7 @@ def test_loader_whose_workers_have_only_prefetched_is_not_the_training_loader() 
     assert [source.data for source in training_sources()] == [ROWS] and idle
 
 
-def test_site_without_leases_builds_no_second_order() -> None:
+def test_loader_only_gets_the_sites_own_batches_and_builds_no_second_order() -> None:
     class Counted(list[int]):
         num_orders = 0
 
@@ -336,12 +395,8 @@ def test_site_without_leases_builds_no_second_order() -> None:
             return super().__iter__()
 
     leases = Granted(1, 64, 16), Granted(2, 16, 16)  # the second is from a lost site
-    batches = []
-    for seat in range(2):
-        loader = loader_of(batch_size=4, sampler=(sampler := Counted(ROWS)))
-        process = Process(RunProgress(seat=seat, lease_items=16, leases=leases), seat)
-        process.dealer(job_of(loader)).set_main_loader(loader)
-        batches.append([batch[0] for batch in islice(loader, 12)])
-        assert sampler.num_orders == 1
-    assert batches[0] == [64, 68, 72, 76, 16, 20, 24, 28, 32, 40, 48, 56]
-    assert batches[1][8:] == [36, 44, 52, 60]
+    loader = loader_of(batch_size=4, sampler=(sampler := Counted(ROWS)))
+    process = Process(RunProgress(lease_items=16, leases=leases), 0)
+    process.dealer(job_of(loader)).set_main_loader(loader)
+    assert [batch[0] for batch in islice(loader, 10)] == [64, 68, 72, 76, 16, 20, 24, 28, 28, 28]
+    assert sampler.num_orders == 1

@@ -83,6 +83,11 @@ class Trained:
     job: Job
     epochs: list[list[Any]] = field(default_factory=list)
 
+    @property
+    def position(self) -> int:
+        assert self.dealer.slicer.progress is not None
+        return self.dealer.slicer.progress.position
+
 
 def train(script: Script, run: RunProgress, rules: RunRules = RunRules(2)) -> Trained:  # noqa: B008
     """Run a script at one site. It joins after its first batch, as at its first step."""
@@ -155,8 +160,8 @@ def test_orders_that_differ_are_told_apart() -> None:
 def test_stream_of_a_sites_own_data_is_left_whole_and_continues_after_a_restart() -> None:
     script = epochs_of(lambda: loader_of(Numbers()), 1)
     first = train(script, RunProgress(seat=1))
-    assert samples_in(*first.epochs) == Counter(range(SIZE)) and first.dealer.stream_position == 40
-    (again,) = train(script, RunProgress(seat=1, stream_position=30)).epochs
+    assert samples_in(*first.epochs) == Counter(range(SIZE)) and first.position == SIZE
+    (again,) = train(script, RunProgress(seat=1, position=30 * BATCH)).epochs
     assert samples_in(again[1:]) == Counter(range(30 * BATCH, SIZE))
 
 
@@ -291,7 +296,7 @@ def test_persistent_workers_reshuffle_own_data_and_evaluations_do_not_count() ->
                 list(loader)
 
     site = train(script, RunProgress())
-    assert site.epochs[1] != site.epochs[2] and site.dealer.stream_position == 3 * SIZE // BATCH
+    assert site.epochs[1] != site.epochs[2] and site.position == 3 * SIZE
 
 
 def test_share_changes_nothing_outside_a_run() -> None:

@@ -24,8 +24,8 @@ from syncer.client import operators_invite, serving, settings_of
 ROWS: Any = list(range(400))
 
 
-def train(invite: Any, both: Barrier, name: str, num_steps: int) -> tuple[list[int], int]:
-    """The rows that a site has read, and how many it says were repeated."""
+def train(invite: Any, both: Barrier, name: str, num_steps: int) -> list[int]:
+    """The rows that a site has read."""
     loader, seen = DataLoader(ROWS, 4, shuffle=True), []
     site = atoll.Site(invite, name, SOON)
     site.assign(atoll.Job(atoll.data_of(loader), epochs=1))
@@ -36,10 +36,9 @@ def train(invite: Any, both: Barrier, name: str, num_steps: int) -> tuple[list[i
             seen += batch.tolist()
             time.sleep(1 / num_steps)
             learner.step(tokens=4)
-        num_repeated = learner.repeated_items  # only if the machine is very busy
         both.wait()  # a site that leaves gives back what isn't merged
     assert sorted(torch.cat([*loader]).tolist()) == ROWS
-    return seen, num_repeated
+    return seen
 
 
 @pytest.mark.slow
@@ -53,10 +52,8 @@ def test_sites_of_different_speeds_read_different_rows(tmp_path: Path) -> None:
     ):
         invite, both = operators_invite(service.address.port), manager.Barrier(2, timeout=120)
         results = pool.map(partial(train, invite, both), ("ann", "bob"), (45, 25))
-        seen, repeated = zip(*results, strict=True)
-    counts = Counter(chain(*seen))
-    assert counts.total() == 280
-    assert counts.total() - len(counts) <= sum(repeated) < 140
+        counts = Counter(chain(*results))
+    assert counts.total() == len(counts) == 280
 
 
 @pytest.mark.slow

@@ -83,7 +83,7 @@ def test_added_site_gets_rows_that_no_other_reads() -> None:
     epochs = [iter(fast_loader), iter(slow_loader)]
     rows = [*islice(epochs[0], 20), *islice(epochs[1], 5)]
     for seat in (fast, slow):
-        seat.stepped(RunProgress(stream_position=seat.position, added_at=(fast.position,)))
+        seat.stepped(RunProgress(position=seat.position, added_at=(fast.position,)))
     epochs.append(iter(seated(2, 2, fast.position, (fast.position,), stream=endless())[1]))
     rows += [row for epoch in epochs for row in islice(epoch, 40)]
     assert sorted(rows)[:100] == list(range(100)) and len(set(rows)) == len(rows)

@@ -71,7 +71,8 @@ def test_two_unedited_loops_learn_together_and_one_is_restarted(run: Run) -> Non
     assert "found Sequential, trained by Adam" in said[0] and "atoll export" in said[0]
     assert "killed by signal 9; restarting it" in said[1] and "with a warm-up" in said[1]
     rows = [line for each in said for line in each.splitlines() if line.startswith("first row")]
-    assert len(set(rows)) == len(rows) == 3, "the script's seed is the same everywhere"
+    # The restarted loop may get its unmerged lease again.
+    assert len(rows) == 3 and rows[0] != rows[1], "the script's seed is the same everywhere"
     found = load_file(run.export() / "model.safetensors")
     assert (found["1.weight"] @ found["0.weight"] - 2 * torch.eye(8)).abs().max() < 0.3
 

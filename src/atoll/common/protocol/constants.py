@@ -13,7 +13,7 @@ import msgspec
 
 from atoll.common.protocol import WireError
 
-PROTOCOL = 12
+PROTOCOL = 13
 """The protocol version. Increment it if an older learner or syncer would no longer work."""
 
 PROTOCOL_HEADER = "Atoll-Protocol"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-FORMAT = 16
+FORMAT = 17
 """The version of all files that Atoll reads back: invites, a run's log, and tapes (recordings for
 debugging). Increment it if an older Atoll could no longer read them.
 """
 OLDEST_FORMAT = 14
-"""The format of the previous minor version, whose runs this version still reads."""
+"""The format of the previous minor version, whose runs this version still exports."""
 EXPORTED_BY = {13: "0.6", 14: "0.6"}
 """For each earlier format, the newest version of Atoll that can export all of its runs."""
 

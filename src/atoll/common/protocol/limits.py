@@ -63,7 +63,7 @@ _COUNTS = (
     "step epoch first_sample merged merged_number budget fragment tau base heard versions "
     "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
     "done_step batch_size num_batches num_rows replicas steps_done least_rows seat "
-    "settled skipped tokens_before num_samples first_step_samples window stream_position "
+    "settled skipped tokens_before num_samples first_step_samples window life leased_samples "
     "added_at num_sites rounds steps_before signs_of_life position drawn period num_loaders"
 )
 """The names of the fields that hold a non-negative integer."""
@@ -71,7 +71,7 @@ _LIMITS: dict[str, Limit] = {
     # Integers
     **dict.fromkeys(_COUNTS.split(), _between(0, LARGEST)),
     "merged_in": _between(-1, LARGEST),
-    "accumulation": _between(1, LARGEST),
+    **dict.fromkeys(("accumulation", "num_leases", "num_rotations"), _between(1, LARGEST)),
     "division": _between(1, LARGEST_FACTOR**2),
     # Floats. `LARGEST_FACTOR` is the most by which a run may multiply a learning rate.
     **dict.fromkeys(("step_s", "step_age_s", "fetch_s", "whole_steps"), _between(0, 1e18)),

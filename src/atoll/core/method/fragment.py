@@ -9,8 +9,6 @@ changes that their training has made to it. Merging those gives the fragment's n
     being merged                     `merge`                the new version is on disk
     waiting to retry a failed merge  `merge`, `retry_at_s`  the merge is ordered again
     finished                         `final`                the run goes back to training, if ever
-
-Snapshots store fields by name, so a renamed one needs an entry in `common/store/log/method_0_6.py`.
 Points in time are on the syncer's clock, and `NEVER` is infinity.
 """
 

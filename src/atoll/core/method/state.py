@@ -1,10 +1,9 @@
 """The state of the syncer's rounds, learners and phase, and the questions that it can answer.
 
 All modules in `core/method/` share one `MethodState`. It consists of plain values, so that it can
-be saved in a snapshot and restored. Snapshots store fields by name, so a renamed field needs an
-entry in `common/store/log/method_0_6.py`. Points in time are on the syncer's clock. `NEVER` is
-infinity, so `-NEVER` means that something hasn't happened yet. A *record* is a decision in the
-run's log (`records.py`).
+be saved in a snapshot and restored. Points in time are on the syncer's clock. `NEVER` is infinity,
+so `-NEVER` means that something hasn't happened yet. A *record* is a decision in the run's log
+(`records.py`).
 
 The model is merged one *fragment* at a time. In a *round*, the syncer *calls* a fragment, asking
 the learners for their pseudo-gradients of it. A *member* is a learner that has joined, and a

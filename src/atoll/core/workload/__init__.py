@@ -5,7 +5,8 @@ knows about the user's *job*, which is the training as one machine would run it.
 
     who may join       joining.py, roles.py, datasets.py, batch_check.py, loop_conflicts.py
     who is expected    arrivals.py, absences.py, commands.py, seats.py
-    who reads what     leases.py (whole batches); slices.py, reslicing.py, slice_sizes.py (parts)
+    who reads what     leases.py, reserves.py (whole batches); slices.py, reslicing.py,
+                       slice_sizes.py (parts)
     plain loops        loops.py, and the files named loop_*.py
     what work counts   merges.py
     non-IID data       iid_watch.py, iid.py, shares.py, share_weights.py, late_data.py

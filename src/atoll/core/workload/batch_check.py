@@ -40,6 +40,10 @@ from atoll.core.workload.state import WorkloadState
 
 MOST_CHECKSUMS = 64
 """How many checksums are kept for a site. The gaps between windows double, so no run has more."""
+NO_SCRIPT_ENDED = (
+    "no script has saved a model: all were restarted, and the run was trained before their loops "
+    "ended. `atoll down` gets the model"
+)
 MAY_COUNT_SAMPLES = (
     "Atoll couldn't foresee the loop's length. If it counts samples or tokens, each site has "
     "trained its whole length, and no time was saved: then write the length as {length:N}"
@@ -173,4 +177,8 @@ def findings(state: WorkloadState) -> list[str]:
         lines.append("whether the sites' batches differ is unknown: none could be compared")
     if len(state.sites) > 1 and state.loops.slicings and not is_length_as_planned(state):
         lines.append(MAY_COUNT_SAMPLES)
+    seats = state.seats.taken.values()
+    are_loops = bool(seats) and all(seat.plan.assignment.ends_itself for seat in seats)
+    if state.view.outcome == "complete" and are_loops and not any(seat.end for seat in seats):
+        lines.append(NO_SCRIPT_ENDED)
     return lines

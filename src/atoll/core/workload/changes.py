@@ -186,7 +186,7 @@ class SiteChanges:
         # The site multiplies its learning rate by a factor, and raises Adam's betas to powers.
         scaling = self.run.scaling
         factor, beta1_power = scaling.rate_factor, scaling.momentum_power
-        if factor == 1 and scaling.beta2_power < 1 and plan.job.optimizer == "adam":
+        if factor == 1 and scaling.beta2_power < 1 and plan.remarks.may_raise_beta2:
             beta2 = scaled_beta2(0.95, scaling.beta2_power)
             return f"unchanged. A low beta2 of Adam is raised, for example from 0.95 to {beta2:.3g}"
         if factor == beta1_power == 1:

@@ -6,12 +6,11 @@ batches. `Assignment.reading` says which of those batches a site takes:
 
     leased   `LoaderState.leased_epoch`   the batches that begin in its leases
     sliced   `slicer.py`                  its slice of every batch
-    own      `LoaderState.own_epoch`      every batch, shuffled with a seed of its own
+    own      `slicer.py`                  every batch, in an order that belongs to its seat
 
 A *lease* is a range of samples that the syncer has given to one site (`leases.py`). Sites may have
 different batch sizes: a lease on samples 32 to 47 is batches 4 and 5 with a batch size of 8, and
-batch 2 with a batch size of 16. A site whose leases are late, as when the syncer is unreachable,
-reads on in the shared order. Its own order would be a second shuffle of the whole dataset.
+batch 2 with a batch size of 16. A site whose leases run out waits between two steps.
 
 An epoch has as many batches as without Atoll, unless `epoch_ends.py` ends it early.
 """
@@ -19,7 +18,7 @@ An epoch has as many batches as without Atoll, unless `epoch_ends.py` ends it ea
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain, count, islice
 from typing import Any, Protocol
@@ -34,6 +33,26 @@ class Order(Protocol):
         """The batches of `epoch` from `first` up to `stop`, or up to the epoch's end."""
 
 
+@dataclass(frozen=True)
+class Rotated:
+    """An order whose epochs begin at batch `start`, so that sites differ even without shuffling.
+    With 5 batches, for example 3 4 0 1 2.
+    """
+
+    order: Order
+    start: int
+    num_batches: int
+
+    def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
+        """See `Order`."""
+        start, num_before_wrap = self.start, self.num_batches - self.start
+        if not (start and self.num_batches):  # a sampler without a length may be endless
+            return self.order.between(epoch, start + first, start + stop)
+        wrapped = max(0, first - num_before_wrap), min(start, stop - num_before_wrap)
+        unwrapped = start + first, start + min(stop, num_before_wrap)
+        return chain(self.order.between(epoch, *unwrapped), self.order.between(epoch, *wrapped))
+
+
 class Leases(Protocol):
     """A site's leases on a dataset."""
 
@@ -41,7 +60,7 @@ class Leases(Protocol):
     def num_samples(self) -> int:
         """The size of the dataset."""
 
-    def take_lease(self, batch_samples: int) -> range:
+    def take_lease(self) -> range:
         """The next lease's sample positions, counted over all epochs; empty if there is none."""
 
 
@@ -51,21 +70,14 @@ class LoaderState:
 
     common: Order
     """The order that all sites share."""
-    own: Order
-    """The order with this site's own seed."""
+    own: Callable[[int], Order]
+    """The order of a seat that doesn't share its batches."""
     num_batches: int
     """The batches in one epoch; 0 if the sampler has no length."""
     batch_samples: float
     """The samples that one batch uses up, in all of the site's processes."""
-    start: int
-    """The batch at which the site's own epochs begin, so that sites differ even without
-    shuffling.
-    """
     leases: Leases | None = None
     """Where the site gets its leases; None if this loader isn't read by leases."""
-    seat: int = 0
-    num_sites: int = 1
-    """While its leases are late, the site takes every `num_sites`-th batch, by its `seat`."""
     used_shift: int = 0
     """For a sampler without a length: the batches that were skipped in earlier epochs."""
     epoch: int = 0
@@ -78,14 +90,9 @@ class LoaderState:
         next.
         """
 
-    def own_epoch(self, first: int = 0) -> Iterator[Any]:
-        """The next epoch in this site's own order, leaving out `first` batches at its start.
-
-        The epoch begins at batch `start` and wraps around: with 5 batches, for example 3 4 0 1 2.
-        """
-        epoch, start = next(self._own_epochs), self.start
-        whole = chain(self.own.between(epoch, start, math.inf), self.own.between(epoch, 0, start))
-        return islice(whole, first, None)
+    def own_epoch(self, seat: int, first: int) -> Iterator[Any]:
+        """The next epoch of a loader that has no position, without its `first` batches."""
+        return self.own(seat).between(next(self._own_epochs), first, math.inf)
 
     def leased_epoch(self, first: int, epochs: Epochs) -> Iterator[Any]:
         """Leased batches for the rest of an epoch, of which `first` batches have been drawn.
@@ -101,26 +108,23 @@ class LoaderState:
                 return
 
     def _read_leases(self) -> Iterator[Any]:
-        """Yield the batches of lease after lease, and those that follow while it has no lease."""
+        """Yield the batches of lease after lease.
+
+        A loader may draw without a lease, as when it prefetches after the run's end. It then gets
+        its latest batch again.
+        """
         assert self.leases is not None
-        epoch, next_batch = 0, 0
+        latest = 0, 0  # an epoch, and a batch of it
         while True:
-            positions = self.leases.take_lease(math.ceil(self.batch_samples))
-            if positions:
+            if positions := self.leases.take_lease():
                 # A batch belongs to the lease that has its first sample, so both ends round up.
                 self.epoch, first_sample = divmod(positions.start, self.leases.num_samples)
-                first_batch = math.ceil(first_sample / self.batch_samples)
-                epoch = self.epoch
-                next_batch = math.ceil((first_sample + len(positions)) / self.batch_samples)
-                yield from self.common.between(epoch, first_batch, next_batch)
-                continue
-            # Take one batch that no other site without a lease takes, and then ask again.
-            number = next_batch + (self.seat - next_batch) % self.num_sites
-            batches = list(self.common.between(epoch, number, number + 1))
-            if not batches:  # the epoch has ended
-                epoch, number = epoch + 1, self.start
-                batches = list(self.common.between(epoch, number, number + 1))
-            if not batches:  # the loader is empty
+                first = math.ceil(first_sample / self.batch_samples)
+                stop = math.ceil((first_sample + len(positions)) / self.batch_samples)
+                for number, batch in enumerate(self.common.between(self.epoch, first, stop), first):
+                    latest = self.epoch, number
+                    yield batch
+            elif again := list(self.common.between(*latest, latest[1] + 1)):
+                yield from again
+            else:  # the loader is empty
                 return
-            next_batch = number + 1
-            yield from batches

@@ -70,7 +70,8 @@ def apply_join(state: WorkloadState, fields: Fields, num_sites: int) -> None:
     elif is_new_site:
         state.sites[name].is_too_late = True  # it has never had a seat
     if "furthest_row" in fields:  # the site reads a stream, which the seats divide
-        state.seats.add_stream_seats(state.sites[name].seat, num_sites, int(fields["furthest_row"]))
+        seat, furthest = state.sites[name].seat, int(fields["furthest_row"])
+        state.seats.add_stream_seats(seat, num_sites, furthest, len(view.fragments))
     _update_length(state, name, fields)
     _begin_leasing(state, name, fields)
 

@@ -46,6 +46,7 @@ from atoll.core.workload import (
     roles,
     share_status,
     shares,
+    slices,
 )
 from atoll.core.workload.datasets import identify
 from atoll.core.workload.leases import lease_size
@@ -175,11 +176,12 @@ def _decisions_for(
     # The role says whether this job sets the run's length, edits it, adds to it or leaves it alone.
     role = roles.role_of(state.length, name, plan, situation, run)
     fields = {"role": role, "data": run.data_rule}
-    if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
+    takes_turns = plan is not None and plan.assignment.reading == "interleaved"
+    # Plain loops have a fixed number of seats: their command has divided the work.
+    if plan and takes_turns and not (run.has_own_data or plan.assignment.ends_itself):
         # Each of n sites takes every n-th row of a stream. An extra one starts after what was read.
-        reported = [member.report.received.stream_position for member in state.view.trusted()]
-        logged = state.seats.stream_positions.values()
-        fields["furthest_row"] = str(max([0, *reported, *logged]))
+        positions = [slices.position_of(state, seat) for seat in state.seats.taken]
+        fields["furthest_row"] = str(max(positions, default=0))
     if plan is not None and plan.assignment.reading == "leased":
         fields |= _lease_fields(state, settings, run, plan, situation.others.values())
     return fields

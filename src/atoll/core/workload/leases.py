@@ -2,8 +2,8 @@
 
 All sites know the same endless order of the samples: epoch after epoch, each newly shuffled. Each
 epoch is cut into numbered *blocks*. A *lease* gives one or a few blocks to one *life* of a site,
-which lasts from joining until leaving. A site gets another lease whenever it begins one, so fast
-sites read more. A block's states are:
+which lasts from joining until leaving. A site gets more leases as it reads them, so fast sites
+read more. A block's states are:
 
     not handed out yet  ->  held by a life  ->  done
                              ^      |
@@ -20,22 +20,25 @@ done again. For example, site a holds leases 7, 8 and 9:
 The samples of a site that stays alive aren't repeated, even if a merge drops its work.
 
 The dataset is the one that the run file names, or else that of the first trusted site that can read
-leases. `orders.py` grants and ends leases, and logs both. After a crash of the syncer, the log
+leases. `reserves.py` grants and ends leases, and logs both. After a crash of the syncer, the log
 restores the grants, and the sites report again which leases they have begun.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from atoll.core.arithmetic import ceil_div
 from atoll.core.events import NEVER
 from atoll.core.messages import Granted
 from atoll.core.plans import Plan
 
-MOST_IN_RESERVE = 32
-"""The most leases that a site may hold in reserve."""
+MOST_ASKED = 32
+"""The most leases that a site may ask to hold in reserve. It may get more (`reserves.py`)."""
+MOST_RANGES = 32
+"""How many ranges of consecutive leases a site is told at a time."""
 LEASES_PER_SITE = 64
 """The leases that a site should get per epoch. Its reserve at the run's end is never read, so
 leases must be small.
@@ -74,6 +77,10 @@ class Lease:
     def blocks(self) -> range:
         """The numbers of the lease's blocks."""
         return range(self.first_block, self.first_block + self.num_blocks)
+
+    def overlaps(self, blocks: range) -> bool:
+        """Whether the lease has any of these blocks."""
+        return blocks.start - self.num_blocks < self.first_block < blocks.stop
 
 
 @dataclass(slots=True)
@@ -144,12 +151,21 @@ class LeaseBook:
 
     def to_read(self, life: int) -> tuple[Granted, ...]:
         """The leases to tell a life about: those that are on disk, and not yet used up."""
-        granted = []
+        granted: list[Granted] = []
         for lease in self.held_by(life):
-            if lease.is_saved and lease.used_at_step == NEVER:
-                positions = self.positions_of(lease.blocks)
+            if not lease.is_saved or lease.used_at_step != NEVER:
+                continue
+            positions, last = self.positions_of(lease.blocks), granted[-1] if granted else None
+            is_next = last is not None and lease.number == last.numbers.stop
+            if last is not None and is_next and positions == last.places_of(lease.number):
+                granted[-1] = replace(last, num_leases=last.num_leases + 1)
+            else:
                 granted.append(Granted(lease.number, positions.start, len(positions)))
-        return tuple(granted)
+        return tuple(granted[:MOST_RANGES])
+
+    def reserve_of(self, life: int) -> list[Lease]:
+        """The leases that a life hasn't begun, in the order in which it will read them."""
+        return [lease for lease in self.held_by(life) if not lease.is_begun]
 
     def grant(self, life: int, num_blocks: int = 1, takes_leftovers: bool = True) -> Lease:
         """Lease an aligned group of blocks: returned blocks if possible, or else new blocks.
@@ -188,15 +204,14 @@ class LeaseBook:
 
     def begin(self, life: int, number: int, step: int) -> None:
         """Note that a life is reading lease `number` at `step`, and has used its earlier leases."""
-        for lease in self.held_by(life):
-            if lease.number <= number:
-                lease.is_begun = True
+        for lease in takewhile(lambda lease: lease.number <= number, self.held_by(life)):
+            lease.is_begun = True
             if lease.number < number:
                 lease.used_at_step = min(lease.used_at_step, step)
 
     def done_leases(self, life: int, step: int) -> list[Lease]:
         """The leases that are done, if a life's work up to this step is in every fragment."""
-        return [lease for lease in self.held_by(life) if lease.used_at_step <= step]
+        return list(takewhile(lambda lease: lease.used_at_step <= step, self.held_by(life)))
 
     def remove(self, blocks: range) -> None:
         """Take these blocks out of the book, because they are done or are being leased again.
@@ -206,17 +221,24 @@ class LeaseBook:
         free = set(self.returned)
         for leases in self.by_life.values():
             # After a restart, the snapshot may still show these blocks at a site that has left.
-            ended = [lease for lease in leases if {*lease.blocks} & {*blocks}]
-            leases[:] = [lease for lease in leases if lease not in ended]
-            free.update(*(lease.blocks for lease in ended))
+            for lease in [lease for lease in leases if lease.overlaps(blocks)]:
+                leases.remove(lease)
+                free.update(lease.blocks)
         self.returned = sorted(free.difference(blocks))
+
+    def take_back(self, life: int) -> Lease:
+        """Return the blocks of the lease that a life would read last."""
+        lease = self.by_life[life].pop()
+        self.returned = sorted([*self.returned, *lease.blocks])
+        return lease
 
     def give_back(self, life: int) -> None:
         """Return the blocks of a life that has ended."""
         for lease in self.by_life.pop(life, ()):
-            self.returned = sorted([*self.returned, *lease.blocks])
+            self.returned += lease.blocks
             if lease.is_begun:
                 self.repeated_samples += len(self.positions_of(lease.blocks))
+        self.returned.sort()
 
     def _hold(self, life: int, lease: Lease) -> Lease:
         """Enter a new lease in the book."""

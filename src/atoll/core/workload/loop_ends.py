@@ -70,7 +70,7 @@ def record_end(
     if state.sites[name].has_loop_ended and not confirms_end:
         return
     if state.length.loops_end_the_run(run):
-        end = _end_to_keep(seat.end, loop_steps.end_of(state, name, steps, is_confirmed))
+        end = _end_to_keep(seat.end, loop_steps.end_of(state, run, name, steps, is_confirmed))
     else:  # the run counts a trainer's work itself, and only needs to know if it stopped early
         # A trainer that saw no gain because merging was paused hasn't really stopped early.
         absent = shares.absent_sites(state, settings, run)

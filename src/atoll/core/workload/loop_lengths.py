@@ -67,6 +67,16 @@ def is_length_as_planned(state: WorkloadState) -> bool:
     return not any(_has_overrun(state, member) for member in whole_loops(state))
 
 
+def have_stopped_early(state: WorkloadState) -> bool:
+    """Whether the loops have ended well before the length in their configs."""
+    ends = final_loop_ends(state)
+    return any(
+        0 < seat.end.work < ENOUGH * planned_work(state, seat) and seat.end.is_early
+        for seat in state.seats.taken.values()
+        if seat.end is not None and seat.end in ends
+    )
+
+
 def _has_overrun(state: WorkloadState, member: MemberView) -> bool:
     """Whether a running loop is clearly past its planned steps: by one step, and about 5%."""
     planned_steps = state.seat_of(member).plan.job.total_steps
@@ -82,15 +92,6 @@ def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
     """Whether the seat's ended loop did its planned work, including steps before it was resumed."""
     assert seat.end is not None
     return not seat.end.is_early or seat.end.work == planned_work(state, seat)
-
-
-def furthest_fraction_done(state: WorkloadState) -> float | None:
-    """How far the furthest whole loop has come, from 0 to 1; None if no whole loop is running."""
-    fractions = [
-        member.own_steps / max(1, state.seat_of(member).plan.job.total_steps)
-        for member in whole_loops(state)
-    ]
-    return min(1.0, max(fractions)) if fractions else None
 
 
 def work_judging_by_ends(state: WorkloadState, seat: Seat) -> float:

@@ -28,7 +28,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import INITIAL, TRAINING
 from atoll.core.workload import slices
 from atoll.core.workload.loop_lengths import whole_loops
-from atoll.core.workload.loop_seats import free_seats
+from atoll.core.workload.loop_seats import seats_to_move_to
 from atoll.core.workload.loops import (
     kind_of,
     owes_work,
@@ -48,7 +48,7 @@ def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSett
         if member := state.view.roster.present(seat.site):
             has_work = seat.runs_to_own_end or seat_work_left(state, settings, run, number)
             # A site that has finished its own seat may still take over a vacant one.
-            is_done = not (has_work or free_seats(state, settings, run, member))
+            is_done = not (has_work or seats_to_move_to(state, settings, run, member))
         else:  # the site is gone, or the seat has been vacated and has no site
             # Unlike above, a few lost steps of a loop that has ended don't count as work.
             is_done = bool(seat.site) and not owes_work(state, settings, run, number)
@@ -108,14 +108,16 @@ def learning_rate_limit(
         rates = [whole.report.metrics.get(LEARNING_RATE_METRIC, NO_LIMIT) for whole in running]
         return min(NO_LIMIT, max([0.0, *rates]))
     # No whole loop is running. This loop will be stopped before its own schedule has decayed, so
-    # decay its learning rate in proportion to the work that is left.
+    # decay the config's learning rate in proportion to the work that is left.
     number = state.sites[member.name].seat
     slice_size = state.life_of(member).batch_slice.size  # a fraction; 1 for whole batches
     # The total counts whole batches, but the work that is left only counts this seat's slices.
     work = seat_work_total(state, settings, run, number) * slice_size  # 0 while unknown
     share_left = min(1.0, seat_work_left(state, settings, run, number) / work) if work else 1.0
-    rate = member.report.metrics.get(LEARNING_RATE_METRIC)
-    return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
+    # The script may set a higher rate than its optimizer was made with.
+    reported = member.report.metrics.get(LEARNING_RATE_METRIC, 0.0)
+    rate = max(state.plan_of(member).job.learning_rate, reported)
+    return min(NO_LIMIT, rate * share_left) if rate else NO_LIMIT
 
 
 def warning_for(state: WorkloadState, run: RunSettings, member: MemberView) -> str:

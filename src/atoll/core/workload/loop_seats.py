@@ -10,9 +10,9 @@ make it longer. A *seat* is a numbered place in the run that owes a certain amou
 The rules are:
 
 - A new loop is whole if all of its steps are needed, and otherwise late (`seat_new_loop`).
-- A late loop whose seat owes nothing moves to a free seat that still owes work (`update`).
-- If every loop has been restarted, the oldest becomes whole (`_loop_to_make_whole`). It may have
-  resumed from its own checkpoint, and only its end can show that.
+- A late loop whose seat owes nothing may move to a free seat that still owes work (`update`).
+- If every loop has been restarted, the run stops them at its length. But if that is unknown, or a
+  loop has resumed from a checkpoint, the oldest such loop becomes whole (`_loop_to_make_whole`).
 
 The loops' `kind` says how they divide the work: "sliced" (slices of the same batches), "marked"
 (the command divides it into M parts, for the M expected sites), "own" (each has its own data) or
@@ -64,7 +64,7 @@ def seat_new_loop(
         return
     number = state.sites[member.name].seat
     if not owes_work(state, settings, run, number):
-        free = free_seats(state, settings, run, member)
+        free = _free_seats(state, settings, run, member)
         number = free[0] if free else number
     runs_to_own_end = _can_be_whole(state, settings, run, member, number)
     # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
@@ -121,7 +121,7 @@ def update(
     for member in members:
         if member.state == AWAY or _must_keep_seat(state, settings, run, member):
             continue
-        if free := free_seats(state, settings, run, member):
+        if free := seats_to_move_to(state, settings, run, member):
             work_before_loop = state.seat_of(member).work_before_loop
             _record_seat(state, member, free[0], work_before_loop, out, runs_to_own_end=False)
     if oldest := _loop_to_make_whole(state, run):
@@ -173,7 +173,17 @@ def _record_seat(
     out.notify([member.name])
 
 
-def free_seats(
+def seats_to_move_to(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
+) -> list[int]:
+    """The free seats that a running loop can take over. Only slices and leases can follow a move:
+    a loop that takes turns or has its own data keeps the seat in which it began.
+    """
+    can_move = kind_of(state, run) == "sliced" or state.has_leases_for(member)
+    return _free_seats(state, settings, run, member) if can_move else []
+
+
+def _free_seats(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> list[int]:
     """The seats that `member` could take over: they owe work on its data, and have no site here."""
@@ -197,10 +207,11 @@ def _loop_to_make_whole(state: WorkloadState, run: RunSettings) -> MemberView | 
     members = _seated_loops(state, run)
     if whole_loops(state) or any(seat.end for seat in state.seats.taken.values()):
         return None
-    are_all_restarted = all(_began_midway(state, member) for member in members)
-    if is_length_as_planned(state) and not are_all_restarted:  # the config says where it ends
-        return None
-    return min(members, key=lambda member: member.incarnation)  # the first to have joined
+    if is_length_as_planned(state):  # the config says where it ends
+        if not all(_began_midway(state, member) for member in members):
+            return None
+        members = [member for member in members if state.plan_of(member).job.has_checkpoint]
+    return min(members, key=lambda member: member.incarnation, default=None)  # the first to join
 
 
 def _began_midway(state: WorkloadState, member: MemberView) -> bool:

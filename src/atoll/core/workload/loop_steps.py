@@ -15,13 +15,13 @@ Each line of that table is a `Reached`, in the list `Life.reached`. A `Life` is 
 about a site since it last joined, and its `batch_slice.size` is the fraction of each batch that the
 site has now.
 
-Sites that slice their batches all draw the same order of samples. A *position* is a number of
-samples into that order, including the other sites' slices. Reports without slices have position 0.
+The same reports say which *position* in its seat's data a merged step has reached.
 """
 
 from __future__ import annotations
 
 from bisect import insort
+from itertools import takewhile
 
 from atoll.core.effects import Credit
 from atoll.core.ids import PseudoGradient
@@ -38,15 +38,12 @@ from atoll.core.workload.tolerance import ENOUGH
 
 def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> None:
     """Remember how far a loop had come at the reported step, for when that step is merged."""
-    if not state.length.loops_end_the_run(run):
-        return  # the run ends its sites' loops, and counts their steps as they are merged
-    seat_number = state.sites[member.name].seat
-    sliced = member.report.received.sliced  # the loop's own count of its progress on slices
+    progress = member.report.received.progress
     slices.note_current_slice(state, member, is_sliced=kind_of(state, run) == "sliced")
-    if sliced is None:  # it trains on whole batches
-        reached = Reached(member.step, whole_steps=member.step, seat=seat_number, position=0)
-    else:
-        reached = Reached(member.step, sliced.whole_steps, sliced.seat, sliced.position)
+    if progress is None:
+        return
+    position = progress.position if progress.life == member.incarnation else 0
+    reached = Reached(member.step, progress.whole_steps, progress.seat, position)
     life = state.life_of(member)
     if not life.reached:  # add step 0. Assume that the earlier steps had its present slice
         whole_steps = reached.whole_steps - member.step * life.batch_slice.size
@@ -64,7 +61,7 @@ def restore_position(life: Life, step: int, credit: Credit) -> None:
 
     The reports themselves aren't logged.
     """
-    if credit.position:  # only a loop on slices has one
+    if credit.position:  # a site that reads leases has none
         insort(life.reached, Reached(step, credit.whole_steps, credit.seat, credit.position))
 
 
@@ -73,11 +70,15 @@ def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient)
     step_work = state.length.step_work_of(state.plan_of(member))  # of a step on whole batches
     seat_number = state.sites[member.name].seat
     life = state.life_of(member)
-    if not life.reached:  # it isn't a plain loop, or hasn't reported yet
+    if not life.reached:  # it reads leases, or hasn't reported yet
         return Credit(seat_number, work=merged.steps * step_work * life.batch_slice.size)
     first = _reached_at(life, merged.at_step - merged.steps)
     last = _reached_at(life, merged.at_step)
-    whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
+    # A restarted site repeats steps that only some fragments have. They count once for each.
+    had = state.seats.numbered(last.seat).position_by_fragment.get(merged.fragment, 0)
+    repeated = takewhile(lambda each: each.seat == last.seat and each.position <= had, life.reached)
+    counted_from = max(each.whole_steps for each in (first, *(repeated if had else ())))
+    whole_steps = min(merged.steps, max(0.0, last.whole_steps - counted_from))
     return Credit(
         seat=last.seat,
         work=whole_steps * step_work,
@@ -101,7 +102,9 @@ def _reached_at(life: Life, step: int) -> Reached:
     return known._replace(whole_steps=known.whole_steps + (step - known.step) * slice_size)
 
 
-def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
+def end_of(
+    state: WorkloadState, run: RunSettings, name: str, steps: int, is_confirmed: bool
+) -> LoopEnd:
     """Describe the end of a site's loop, whose process has taken `steps` steps.
 
     `is_confirmed` means that its command has succeeded, so no error has caused this end. The end is
@@ -125,7 +128,7 @@ def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> L
     if own_steps < full_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
 
-    reported = slices.position_of(state, site.seat)  # 0 unless it trains on slices
+    reported = slices.position_of(state, site.seat) if kind_of(state, run) == "sliced" else 0
     is_whole_order = seat.runs_to_own_end and not seat.work_before_loop
     if reported and plan.job.data.is_loop_stream and not is_whole_order:
         # Its stream has skipped batches, and may have ended on the way to the seat's next slice.

@@ -41,7 +41,6 @@ from collections.abc import Iterable
 from typing import Literal
 
 from atoll.core.job import PLACEHOLDER_RULES
-from atoll.core.method.interface import MemberView
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.workload import slices
@@ -131,13 +130,6 @@ def seat_work_done(state: WorkloadState, number: int) -> float:
     return seat.merged_work + unmerged_work
 
 
-def fraction_kept(state: WorkloadState, member: MemberView) -> float:
-    """How much of its seat's work a loop on whole batches hasn't lost, as in an outage."""
-    step_work = state.length.step_work_of(state.plan_of(member))
-    trained = state.seat_of(member).work_before_loop + member.own_steps * step_work
-    return min(1.0, seat_work_done(state, state.sites[member.name].seat) / max(1, trained))
-
-
 def seat_work_left(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
 ) -> float:
@@ -201,5 +193,9 @@ def owes_work(
 ) -> bool:
     """Whether seat `number` still owes work. An ended loop isn't run again for a few lost steps."""
     seat = state.seats.taken.get(number)
+    if seat and seat.end and seat.plan.job.data.is_loop_stream and kind_of(state, run) == "own":
+        stream_samples = seat_work_total(state, settings, run, number)
+        if slices.position_of(state, number) >= ENOUGH * stream_samples > 0:
+            return False  # a stream can't go back to the work that was dropped on its way
     forgiven = (1 - ENOUGH) * seat.merged_work if seat and seat.end else 0.0  # 5% of its work
     return seat_work_left(state, settings, run, number) > forgiven

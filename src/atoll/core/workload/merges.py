@@ -67,6 +67,8 @@ def _scale_totals(state: WorkloadState, kept: float) -> None:
         site.merged_work *= kept
     for seat in state.seats.taken.values():
         seat.merged_work *= kept
+        for fragment, position in seat.position_by_fragment.items():
+            seat.position_by_fragment[fragment] = int(position * kept)
 
 
 def _add_term(state: WorkloadState, run: RunSettings, fragment: int, term: MergeTerm) -> None:
@@ -85,8 +87,6 @@ def _add_term(state: WorkloadState, run: RunSettings, fragment: int, term: Merge
     site.merged_work += earned.work * model_fraction
     if seat := state.seats.taken.get(earned.seat):
         seat.merged_work += earned.work * model_fraction
-        # If each site trains on a slice of every batch, `position` says how many samples into their
-        # common order the merged steps reach. Otherwise it is 0.
         if earned.position > seat.position_by_fragment.get(fragment, 0):
             seat.position_by_fragment[fragment] = earned.position
 

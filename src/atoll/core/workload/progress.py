@@ -37,7 +37,7 @@ from collections.abc import Sequence
 from atoll.core.method.interface import MemberView
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, INITIAL, TRAINING
-from atoll.core.workload import late_data, ledger, loop_lengths, loop_orders
+from atoll.core.workload import late_data, ledger, loop_orders
 from atoll.core.workload.amounts import Count
 from atoll.core.workload.state import WorkloadState
 
@@ -116,12 +116,6 @@ def fraction_to_show(state: WorkloadState, run: RunSettings, count: Count) -> fl
         return run.share_skipped
     if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
-    if state.loops.have_begun_again:
-        # The scripts decide when the run ends, and all of them were restarted from their first
-        # step. The run lasts until the furthest one ends, whatever is merged.
-        furthest = loop_lengths.furthest_fraction_done(state)
-        if furthest is not None:
-            return furthest
     finished = max(count.merged, count.trained - _work_under_way(state, run))
     return min(1.0, (skipped + finished) / (skipped + length))
 

@@ -11,8 +11,7 @@ strings. The same code applies a record live and after a restart, so both give t
     finished      a site's loop has ended by itself        `loop_ends.py`
     retired       a site is no longer expected             `commands.py`
     gave_up       a site's command won't be restarted      `commands.py`
-    lease, read   samples were leased, or are merged       `orders.py`
-    seat          how far a seat has read streamed data    `orders.py`
+    lease, read   samples were leased, or are merged       `reserves.py`
     loop          which seat a plain loop has              `loop_seats.py`
     slices        how the seats divide each batch          `reslicing.py`
     non-iid       the data has turned out to be non-IID    `iid_watch.py`
@@ -66,9 +65,7 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
             )
         case "read":
             state.leases.remove(blocks_in(fields))
-        case "seat":
-            state.seats.stream_positions[int(fields["seat"])] = int(fields["row"])
-        case "loop" if "seat" in fields:  # Atoll 0.6 had no seats for loops
+        case "loop":
             seat_records.apply_loop(state, fields, num_fragments=settings.P)
         case "slices":
             seat_records.apply_slices(state, fields)

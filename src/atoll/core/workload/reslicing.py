@@ -22,6 +22,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
+from dataclasses import astuple, replace
 
 from atoll.core.arithmetic import round_up
 from atoll.core.batch_slices import BatchSlice
@@ -78,8 +79,15 @@ def reslice_if_needed(
     first_sample = round_up(_first_undrawn(state, settings, members), alignment)
     period = min(batch_sizes)  # the pattern of slices repeats after this many samples
 
-    old_seats = sorted(state.loops.slicings[-1].slices) if state.loops.slicings else []
-    if old_seats != seats:
+    # A stream that has resumed by itself can't number its batches, so its slice has to stay put.
+    can_rotate = not any(state.life_of(member).has_resumed for member in members)
+    num_rotations = (
+        math.gcd(*(plan.job.data.batch_size // 2 for plan in plans)) if can_rotate else 1
+    )
+
+    old = state.loops.slicings[-1] if state.loops.slicings else Slicing(0, period, {})
+    old_seats = sorted(old.slices)
+    if old_seats != seats or old.num_rotations != num_rotations:
         slices = slices_by_seat(seats, sample_times_s, plans)
     elif are_all_timed and (
         faster := _faster_slices(state, by_seat, sample_times_s, first_sample, end_position)
@@ -94,13 +102,14 @@ def reslice_if_needed(
     returning = [seat for seat in by_seat if seat not in old_seats]
     backlog = max((work_left(state, seat, end=first_sample) for seat in returning), default=0.0)
     has_staying_site = any(seat in by_seat for seat in staying)  # not only reserved seats
+    new = Slicing(first_sample, period, slices, num_rotations)
     if backlog and has_staying_site:
         # Each staying seat trains about as many samples as the backlog has, in whole batches.
         caught_up_at = first_sample + math.ceil(backlog * len(staying) / alignment) * alignment
-        meanwhile = Slicing(first_sample, period, slices_by_seat(staying, sample_times_s, plans))
-        _record(state, [meanwhile, Slicing(caught_up_at, period, slices)], out)
+        meanwhile = replace(new, slices=slices_by_seat(staying, sample_times_s, plans))
+        _record(state, [meanwhile, replace(new, first_sample=caught_up_at)], out)
     else:
-        _record(state, [Slicing(first_sample, period, slices)], out)
+        _record(state, [new], out)
 
 
 def _may_be_training_unseen(member: MemberView) -> bool:
@@ -110,7 +119,7 @@ def _may_be_training_unseen(member: MemberView) -> bool:
 
 def _record(state: WorkloadState, slicings: Sequence[Slicing], out: Recorder) -> None:
     """Log new slicings, and tell all sites. `seat_records.py` applies the record."""
-    encoded = json.dumps([(each.first_sample, each.period, each.slices) for each in slicings])
+    encoded = json.dumps([astuple(each) for each in slicings])
     reason = Reason("slices", f"new slices from position {slicings[0].first_sample}")
     out.record("slices", {"divisions": encoded}, reason, wait=False)
     out.notify(state.view.roster.members)
@@ -168,7 +177,7 @@ def _first_undrawn(
         if next_slicing(state, seat) is None:  # it has no slices to draw
             continue
         # Its loader has prefetched, and goes on drawing until the next heartbeat has been applied.
-        loop_progress = member.report.received.sliced  # None until it trains on slices
+        loop_progress = member.report.received.progress  # None until its first step
         drawn = max(loop_progress.drawn if loop_progress else 0, position_of(state, seat))
         steps_per_heartbeat = settings.beat_s / member.step_s if member.step_s else 0
         step_samples = state.length.step_work_of(state.plan_of(member))

@@ -129,7 +129,8 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
     site = state.sites[name]
     if number != site.seat:  # it leaves its old seat, whose work it has trained
         old = state.seats.taken[site.seat]
-        _leave_seat(old, int(fields["left_at"]), num_fragments)
+        old.skip_to(int(fields["left_at"]), num_fragments)
+        old.site, old.runs_to_own_end = "", False
         site.seat = number
         state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
     seat = state.seats.taken[number]
@@ -142,25 +143,16 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
         state.loops.last_on_time_s = float(fields["on_time_s"])
 
 
-def _leave_seat(seat: Seat, reached: int, num_fragments: int) -> None:
-    """Free a seat, and count its data up to sample `reached` as merged in every model fragment."""
-    seat.position_by_fragment = {
-        fragment: max(reached, seat.position_by_fragment.get(fragment, 0))
-        for fragment in range(num_fragments)
-    }
-    seat.site = ""
-    seat.runs_to_own_end = False
-
-
 def apply_slices(state: WorkloadState, fields: Fields) -> None:
     """Apply a `slices` record. It replaces all slicings from its first position on.
 
     A `Slicing` gives each seat its part of every `period` samples, from `first_sample` on. The
-    field `divisions` is a JSON list of them: `[first_sample, period, {seat: [start, stop]}]`.
+    field `divisions` is a JSON list of them:
+    `[first_sample, period, {seat: [start, stop]}, num_rotations]`.
     """
     new = [
-        Slicing(first_sample, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
-        for first_sample, period, slices in json.loads(fields["divisions"])
+        Slicing(first, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices}, rotations)
+        for first, period, slices, rotations in json.loads(fields["divisions"])
     ]
     loops = state.loops
     kept = [slicing for slicing in loops.slicings if slicing.first_sample < new[0].first_sample]

@@ -4,26 +4,16 @@ Each trusted site has a seat, numbered from 0 in the order of arrival (`seat_rec
 restarted site keeps its seat. A site that replaces another inherits its seat, with all the work
 that the seat has done.
 
-What else a seat has to remember depends on how its site reads the data, and how its training ends.
-A *plain loop* is a script that runs to its own end, unlike a *trainer*, which the run stops. Plain
-loops with the same data divide the work by each taking a *slice* of every batch. A *position* is a
-count of samples from the start of the data.
+A site that reads no leases continues where its seat's merged work ends. That *position* counts
+samples in the seat's order, and every merge logs it (`loop_steps.py`). It is the same for a site's
+own data, for a *slice* of every batch, and for turns at a stream. With two seats that take turns:
 
-    the site                          is described by
-    reads a stream                    `Seats.stream_positions`, `Seats.added_stream_starts`
-    trains on slices of each batch    `Seat.position_by_fragment` (`slices.py`)
-    runs a plain loop                 `Seat.work_before_loop`, `Seat.runs_to_own_end` (`loops.py`)
-    has ended its loop by itself      `Seat.end` (`loop_ends.py`)
-
-A stream has no indices, so the syncer can't hand out ranges of it. In a run that expects M sites,
-each seat takes every M-th sample instead (`learner/dataloader/streams.py`). With M = 2:
-
-    a and b have read up to samples 900 and 700    the syncer's log has that within a round
+    a and b are merged up to samples 900 and 700
     b is restarted                                 it skips to sample 700
     c joins                                        from sample 900 on there are three seats
 
-After a crash, a site continues from the position in the log, so it reads again about as much as it
-has lost.
+A *plain loop* is a script that runs to its own end, unlike a *trainer*, which the run stops. Its
+seat also remembers how the loop began (`loops.py`) and how it has ended (`loop_ends.py`).
 """
 
 from __future__ import annotations
@@ -75,7 +65,7 @@ class Seat:
     """How much of the seat's training is in the model, in the unit of the run's length."""
 
     position_by_fragment: dict[int, int] = field(default_factory=dict)
-    """With batch slices: the position up to which its steps are merged into each model fragment."""
+    """The position up to which its steps are merged into each model fragment."""
 
     work_before_loop: float = 0.0
     """The work that was already done when its latest plain loop began; above 0 after a restart."""
@@ -87,12 +77,19 @@ class Seat:
     """The batch with which the stream of its first plain loop began, if that read a stream."""
 
     def resume_position(self, num_fragments: int) -> int:
-        """Where a restarted sliced loop continues. The model's fragments are merged at different
+        """Where a restarted site continues. The model's fragments are merged at different
         times, so this is the median of their positions.
         """
         fragments = range(num_fragments)
         positions = sorted(self.position_by_fragment.get(fragment, 0) for fragment in fragments)
         return positions[(num_fragments - 1) // 2]
+
+    def skip_to(self, position: int, num_fragments: int) -> None:
+        """Count the seat's data up to `position` as merged into every fragment."""
+        self.position_by_fragment = {
+            fragment: max(position, self.position_by_fragment.get(fragment, 0))
+            for fragment in range(num_fragments)
+        }
 
 
 @dataclass(slots=True)
@@ -102,8 +99,6 @@ class Seats:
     taken: dict[int, Seat] = field(default_factory=dict)
     """Every seat that a site has ever had, by number."""
 
-    stream_positions: dict[int, int] = field(default_factory=dict)
-    """How many samples of the stream each seat has got past, by seat number."""
     added_stream_starts: list[int] = field(default_factory=list)
     """For each seat beyond the first M, the stream position from which it takes samples."""
 
@@ -127,12 +122,15 @@ class Seats:
         if seat is not None and seat.end is not None and not seat.end.is_final:
             seat.end = None
 
-    def add_stream_seats(self, last_seat: int, M: int, furthest_position: int) -> None:
+    def add_stream_seats(
+        self, last_seat: int, M: int, furthest_position: int, num_fragments: int
+    ) -> None:
         """Add stream seats up to number `last_seat`. They begin beyond what any site has read.
 
         A stream starts with seats 0 to M - 1, so the next seat's number is M plus those added.
         """
         last_number = min(last_seat, M + MAX_ADDED_STREAM_SEATS - 1)
         for number in range(M + len(self.added_stream_starts), last_number + 1):
-            self.stream_positions[number] = furthest_position
+            if seat := self.taken.get(number):
+                seat.skip_to(furthest_position, num_fragments)
             self.added_stream_starts.append(furthest_position)

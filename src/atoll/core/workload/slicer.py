@@ -15,7 +15,8 @@ n. A loop that took over a seat midway, or that has skipped batches, is *shifted
     shift                   70   70   128  128    batches 72 to 129
 
 If the loop's work is divided in another way, such as by a placeholder, the sites may *take turns*
-instead. The second of three sites then trains on all of batches 1, 4, 7 and so on.
+instead. The second of three sites then trains on all of batches 1, 4, 7 and so on. A site with data
+of its own trains on every batch, in an order that belongs to its seat.
 
 Each column of that table is a `Pick`. It is made once, and all loaders that the loop reads together
 follow it. So they stay paired, even if one of them prefetches and another doesn't. `Slicer.epoch`
@@ -27,14 +28,15 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count, islice
+from functools import cache
+from itertools import compress, count
 from typing import Any, NamedTuple
 
 from atoll.core.arithmetic import ceil_div
 from atoll.core.batch_slices import WHOLE, Stretch
 from atoll.core.job import Assignment, Job
 from atoll.core.messages import RunProgress
-from atoll.core.received import Sliced
+from atoll.core.received import SeatProgress
 from atoll.core.workload.dealing import LoaderState
 
 
@@ -46,10 +48,12 @@ class Pick(NamedTuple):
     num_skipped: int
     """How many batches a stream has to skip in all, before it gets to this one."""
     is_shared: bool
-    """If False, the sites don't divide this batch, and a sampler uses the site's own order."""
+    """If False, the sites don't divide this batch, and a sampler uses the seat's own order."""
     stretch: Stretch | None = None
     """The stretch that has the site's slice of the batch; None if the site has no slices."""
     seat: int = 0
+    life: int = 0
+    """The site's seat and life when the pick was made."""
     size: float = 1.0
     """The slice's fraction of the batch."""
     stays_whole: bool = True
@@ -83,10 +87,8 @@ class Slicer:
         """The most batches that one of the loop's streams has skipped so far."""
         self.has_sliced = False
         """Whether the loop has ever been given less than a whole batch."""
-        self.progress: Sliced | None = None
-        """How far the loop had come in its slices at its last step, for the syncer."""
-        self.stream_position = 0
-        """The batches of the order that the loop had got past at its last step, for the syncer."""
+        self.progress: SeatProgress | None = None
+        """How far the loop had come at its last step, for the syncer."""
         self._batch_size = max(1, job.global_batch_size)
         self._picks: dict[int, Pick] = {}
         """The picks from the last trained batch on, by the loop's own count of its batches."""
@@ -94,8 +96,8 @@ class Slicer:
         """The next batch of the shared order."""
         self._num_to_skip = 0
         """The next pick's `num_skipped`."""
-        self._seat: int | None = None
-        """The seat whose slices are being drawn; None before the first slice."""
+        self._drawn_for = 0, 0
+        """The seat and the life of the latest pick."""
         self._stretch = Stretch(first_sample=0, period=self._batch_size, part=WHOLE)
         """The stretch that the next batch belongs to."""
         self._num_steps = 0
@@ -113,19 +115,15 @@ class Slicer:
             del self._picks[oldest]
         run, pick = self._run_progress(), self._picks.get(self.num_trained - 1)
         if pick is not None:
-            self.stream_position = pick.number + 1
-        if not (run.stretches or self.progress):  # the loop has never had slices
+            seat, life, size = pick.seat, pick.life, pick.size
+            position = (pick.number + 1) * self._batch_size
+        elif run.stretches or self._picks:  # the script has drawn this batch by itself
+            seat, life, position, size = run.seat, run.life, run.position, run.part.size
+        else:
             return
-        if pick is not None and pick.stretch is not None:
-            seat, position, size = pick.seat, (pick.number + 1) * self._batch_size, pick.size
-        else:  # this batch wasn't drawn as a slice, so repeat what the syncer has said of the seat
-            seat, position, size = run.seat, run.position, run.part.size
-        self.progress = Sliced(
-            seat=seat,
-            position=position,
-            drawn=self._next_number * self._batch_size,
-            whole_steps=(self.progress or Sliced()).whole_steps + size,  # two halves make 1
-        )
+        whole_steps = (self.progress or SeatProgress()).whole_steps + size  # two halves make 1
+        drawn = self._next_number * self._batch_size
+        self.progress = SeatProgress(seat, life, position, drawn, whole_steps)
 
     # ------------------------------------------------------------ making the picks
 
@@ -144,10 +142,11 @@ class Slicer:
 
     def _next_pick(self, is_first: bool) -> Pick:
         run = self._run_progress()
-        if run.stretches:
-            self._take_seat(run)
-        elif is_first:
-            self._move_to(max(self._next_number, self._start_without_slices(run)))
+        if is_first:
+            self._move_to(self._first_number(run))
+        elif self._has_to_move(run):
+            self._move_to(run.position // self._batch_size)
+        self._drawn_for = run.seat, run.life
         if is_first and run.has_resumed:  # the script has moved its stream there by itself
             self._num_to_skip = 0
         pick = self._next_slice(run) if run.stretches else self._next_whole_batch(run)
@@ -159,22 +158,34 @@ class Slicer:
         self._num_to_skip += max(0, number - self._next_number)
         self._next_number = number
 
-    def _start_without_slices(self, run: RunProgress) -> int:
-        """The batches that this seat has read before a restart, or that an earlier run has read."""
-        assignment = self._assignment
-        if run.stream_position or assignment.ends_itself or not run.in_steps:
-            return run.stream_position
-        return run.skipped * assignment.accumulation * assignment.division
+    def _has_to_move(self, run: RunProgress) -> bool:
+        """Whether the site has got another seat, or has lost its unmerged work and can go back to
+        it. A stream can't.
+        """
+        data, (seat, life) = self._job.data, self._drawn_for
+        can_go_back = data.num_batches > 0 and not data.is_loop_stream
+        return seat != run.seat or (life != run.life and can_go_back)
+
+    def _first_number(self, run: RunProgress) -> int:
+        """The first batch to pick: where the seat has stopped, or an earlier run has."""
+        if run.position:
+            return run.position // self._batch_size
+        if self.takes_turns and run.in_steps and not self._assignment.ends_itself:
+            batches_per_step = self._assignment.accumulation * self._assignment.division
+            return max(self._next_number, run.skipped * batches_per_step)
+        return self._next_number
 
     def _next_whole_batch(self, run: RunProgress) -> Pick:
         is_shared = self.takes_turns and run.shares_data
         while is_shared and not self._is_own_turn(run):
             self._move_to(self._next_number + 1)
-        return Pick(self._next_number, self._num_to_skip, is_shared)
+        return Pick(self._next_number, self._num_to_skip, is_shared, None, run.seat, run.life)
 
     def _is_own_turn(self, run: RunProgress) -> bool:
         """Whether the next batch is this seat's. Seats that were added later also get turns."""
-        num_seats = self._num_sites + bisect_right(run.added_at, self._next_number)
+        num_seats = self._num_sites + bisect_right(
+            run.added_at, self._next_number * self._batch_size
+        )
         return self._next_number % num_seats == run.seat % num_seats
 
     def align_turns(self, first_batch: int) -> None:
@@ -183,13 +194,6 @@ class Slicer:
         """
         if self.takes_turns and self._run_progress().shares_data:
             self.num_skipped += -(first_batch + self.num_skipped) % self._num_sites
-
-    def _take_seat(self, run: RunProgress) -> None:
-        """If the run has given this site another seat, continue from where that had stopped."""
-        begins_with_run = self._seat is None and not run.position
-        if run.seat != self._seat and not begins_with_run:
-            self._move_to(run.position // self._batch_size)
-        self._seat = run.seat
 
     def _next_slice(self, run: RunProgress) -> Pick:
         """Skip to the next batch in which the seat has samples, and pick those."""
@@ -205,9 +209,8 @@ class Slicer:
             self._move_to(self._next_number + 1)
         stays_whole = self._num_steps < self.num_whole_steps
         self.has_sliced |= size < 1 and not stays_whole
-        return Pick(
-            self._next_number, self._num_to_skip, True, self._stretch, run.seat, size, stays_whole
-        )
+        number, skipped = self._next_number, self._num_to_skip
+        return Pick(number, skipped, True, self._stretch, run.seat, run.life, size, stays_whole)
 
     def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
         """Skip to the next batch of which the seat has a slice.
@@ -239,14 +242,10 @@ class Slicer:
             shifted, no length   `index + shift` of `epoch`       with the order's epoch
         """
         length = loader.num_batches  # 0 if the sampler has no length
-        own_order: Iterator[Any] | None = None
         for index in count(num_drawn):
             pick = self.pick(first_batch + index)
             shift = pick.number - (first_batch + index)
-            if not pick.is_shared:
-                own_order = own_order or loader.own_epoch(first=index)
-                batches = list(islice(own_order, 1))
-            elif shift and length:
+            if shift and length:
                 batches = self._read_shifted(loader, pick) if index < length else []
             else:
                 batches = self._read(loader, pick, epoch, index + max(0, shift - loader.used_shift))
@@ -264,7 +263,8 @@ class Slicer:
 
     def _read(self, loader: LoaderState, pick: Pick, epoch: int, index: int) -> list[Any]:
         """A list with the site's part of one batch of the order; empty beyond the epoch's end."""
-        batches = loader.common.between(epoch, index, index + 1)
+        order = loader.common if pick.is_shared else loader.own(pick.seat)
+        batches = order.between(epoch, index, index + 1)
         return [self._cut(batch, pick, index) for batch in batches]
 
     def _cut(self, batch: Any, pick: Pick, index: int) -> Any:
@@ -272,7 +272,7 @@ class Slicer:
         if pick.stretch is None or pick.stays_whole or not isinstance(batch, list):
             return batch  # only a list of indices can be cut
         if pick.stretch.period == self._batch_size:  # the usual case: one slice in each batch
-            return pick.stretch.part.of(batch, self.least_samples)
+            return pick.stretch.part_of(index).of(batch, self.least_samples)
         own = self._repeated_slice(pick.stretch, batch, index)
         # If they are too few to train on, overlap with other sites.
         return own if len(own) >= self.least_samples else batch[: self.least_samples]
@@ -283,10 +283,9 @@ class Slicer:
         With a period of 4 and the first half as the slice, a batch of 8 gives samples 0, 1, 4, 5.
         """
         period = stretch.period
-        offsets = stretch.part.of(range(period), least_rows=0)
+        offsets = cache(lambda number: {*stretch.part_of(number).of(range(period), least_rows=0)})
         first = index * self._batch_size
         # A site's processes take turns with the samples, so sample n is at `first + n * stride`.
         stride = max(1, self._job.replicas)
-        return [
-            sample for n, sample in enumerate(batch) if (first + n * stride) % period in offsets
-        ]
+        places = (divmod(first + n * stride, period) for n in range(len(batch)))
+        return list(compress(batch, (offset in offsets(number) for number, offset in places)))

@@ -40,16 +40,21 @@ def position_of(state: WorkloadState, number: int) -> int:
     if seat is None:
         return 0
     member = state.view.roster.members.get(seat.site)
-    sliced = member.report.received.sliced if member else None
-    reported = sliced.position if sliced and sliced.seat == number else 0
-    return max(reported, seat.resume_position(len(state.view.fragments)))
+    progress = member.report.received.progress if member else None
+    merged = seat.resume_position(len(state.view.fragments))
+    if member and progress and (progress.seat, progress.life) == (number, member.incarnation):
+        return max(progress.position, merged)
+    return merged
 
 
 def stretches_of(state: WorkloadState, number: int) -> list[Stretch]:
     """The slices of seat `number` from its position on: one `Stretch` for each slicing."""
     ahead = _slicings_ahead(state, number)
     return [
-        Stretch(each.first_sample, each.period, each.slices.get(number, NO_SLICE)) for each in ahead
+        Stretch(
+            each.first_sample, each.period, each.slices.get(number, NO_SLICE), each.num_rotations
+        )
+        for each in ahead
     ]
 
 

@@ -23,8 +23,7 @@ same data divide the work by each training on a *slice* (a part) of every batch.
 A site's *plan* is its *job*, the user's training as one machine would run it, and what the site is
 to do with that job. A *member* is the method's view of a site that is in the run.
 
-A time of `NEVER` (infinity) means that the event hasn't happened. Snapshots store these dataclasses
-by field name, so a renamed field has to be converted in `common/store/log/core_state.py`.
+A time of `NEVER` (infinity) means that the event hasn't happened.
 """
 
 from __future__ import annotations
@@ -48,15 +47,15 @@ from atoll.core.workload.seats import Seat, Seats
 
 
 class Reached(NamedTuple):
-    """How far a plain loop had come at one of its steps (`loop_steps.py`)."""
+    """How far a site had come at one of its steps (`loop_steps.py`)."""
 
     step: int
     whole_steps: float
     """Its steps so far, weighted by their slices. Four steps on half of each batch make 2."""
     seat: int
-    """The number of the seat whose slice it trained on."""
+    """The number of the seat whose data it trained on."""
     position: int
-    """The end of its last batch, in samples of the order that all sites share."""
+    """The end of its last batch, in samples of the seat's order."""
 
 
 @dataclass(slots=True)
@@ -82,7 +81,7 @@ class Life:
     timing_from_s: float = NEVER
     """The time of `timing_from_step`; `NEVER` until that step is reported."""
     reached: list[Reached] = field(default_factory=list)
-    """A plain loop's position at each reported step that may still be merged."""
+    """Its position at each reported step that may still be merged."""
     checksums: dict[int, str] = field(default_factory=dict)
     """Checksums of its main input, by the first batch that each covers (`batch_check.py`)."""
     input_checksums: dict[int, tuple[str, ...]] = field(default_factory=dict)
@@ -91,8 +90,6 @@ class Life:
     """Sketches of its streams, which have to agree with the other sites' (`batch_check.py`)."""
     has_resumed: bool = False
     """Whether its restarted loop has restored its stream's position by itself."""
-    stream_logged_at_step: int = 0
-    """Its step when its position in a stream was last recorded, see `seats.py`."""
 
 
 @dataclass(slots=True)
@@ -173,6 +170,8 @@ class Slicing:
     """The slices repeat after this many samples: the smallest batch size of any site."""
     slices: dict[int, BatchSlice] = field(hash=False)
     """By seat number. A seat that isn't listed skips these batches."""
+    num_rotations: int = 1
+    """See `Stretch.num_rotations`."""
 
 
 @dataclass(slots=True)

@@ -47,15 +47,17 @@ class StreamEpoch:
         pick = self._pick(batch)
         return max(0, pick.num_skipped - self._num_skipped) if pick else 0
 
-    def slice_ahead(self, num_requested: int) -> BatchSlice:
-        """The slice for a new request, if `num_requested` earlier ones have yet to arrive."""
+    def slice_ahead(self, index: int, num_requested: int) -> BatchSlice:
+        """The slice for request `index` of the epoch, if `num_requested` earlier ones have yet to
+        arrive.
+        """
         batch = self._next_batch
         while batch - self._next_batch + self._num_to_skip_before(batch) < num_requested:
             batch += 1
         pick = self._pick(batch)
         if pick is None or pick.stretch is None or pick.stays_whole:
             return WHOLE
-        return pick.stretch.part
+        return pick.stretch.part_of(index)
 
     def keeps_next(self) -> bool:
         """Whether the loop gets the batch that has just arrived. Call this once for each."""

@@ -30,7 +30,7 @@ from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, Ending, Stop
 from atoll.core.wording import duration, enumerated
-from atoll.core.workload import arrivals, late_data, ledger, loops, shares
+from atoll.core.workload import arrivals, late_data, ledger, loop_lengths, loops, shares
 from atoll.core.workload.amounts import Amounts
 from atoll.core.workload.seats import Seat
 from atoll.core.workload.state import WorkloadState
@@ -173,6 +173,11 @@ def is_enough(
     if counted.unseen:  # expected sites that have data of their own, but have never joined
         return False
     early_seats = {number for number, seat in taken.items() if _has_stopped_early(state, run, seat)}
+    # A site that is missing might have trained on, so an early stop excuses nothing without it.
+    if state.given_up or _sites_that_may_come(state, settings, run, is_paused=False):
+        early_seats = set()
+        if loop_lengths.have_stopped_early(state):
+            return False
     # With non-IID data, the other sites can't train on without the data of a site that stopped.
     if early_seats and shares.is_non_iid(state, run):
         return True

@@ -48,6 +48,7 @@ from atoll.core.workload import (
     orders,
     progress,
     records,
+    reserves,
     share_weights,
     shares,
     verdict,
@@ -98,11 +99,10 @@ class JobWorkload:
             learning_rate.update(self.state, self.settings, self.run, out)
 
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
-        orders.grant_leases(self.state, member, out)
-        orders.record_stream_position(self.state, self.settings, self.run, member, out)
+        reserves.refill(self.state, self.settings, self.run, member, out)
 
     def finish_data(self, member: MemberView, count_unsaved: bool, out: Recorder) -> None:
-        orders.end_leases(self.state, member, count_unsaved, out)
+        reserves.end_leases(self.state, member, count_unsaved, out)
 
     def free_data(self, member: MemberView) -> None:
         self.state.leases.give_back(member.incarnation)

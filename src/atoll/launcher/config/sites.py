@@ -25,7 +25,7 @@ from msgspec import Meta
 
 from atoll.common.store.places import checked_place
 from atoll.core.placeholders import placeholders_in
-from atoll.core.settings import SettingsError
+from atoll.core.settings import MAX_ALONE_S, SettingsError
 from atoll.launcher.config.run_file import SYNCER_TABLES, parse, read_run_file, read_toml, read_with
 from atoll.launcher.config.ssh_command import read_place, ssh_options_in
 from atoll.simulator import prediction_input
@@ -70,7 +70,7 @@ class LaunchTable:
     """Names of environment variables to pass on from this machine."""
     at: str = ""
     """A bucket or a shared folder that holds the run, instead of the syncer's disk."""
-    max_alone_s: prediction_input.Amount = 1800.0
+    max_alone_s: prediction_input.Amount = MAX_ALONE_S
     """A site exits when the syncer hasn't answered for this long; 0: never."""
     standbys: bool = True
     """With `at`: whether the SSH machines take over if the syncer is lost. They then hold the

@@ -292,10 +292,12 @@ class Site:
         self._division_check.stepped(
             input_shapes, is_sliced, num_prefetched=self._dealer.num_drawn_early
         )
+        progress = self._dealer.slicer.progress
+        if stream:
+            progress = stream.progress(self._runtime.run_progress, self._num_steps)
         received = self._inputs.received._replace(
-            stream_position=stream.position if stream else self._dealer.stream_position,
             stream_windows=self._dealer.stream_windows,
-            sliced=self._dealer.slicer.progress,
+            progress=progress,
         )
         self._runtime.note_inputs(received)
 

@@ -7,7 +7,7 @@ share (`epochs.py`). `core/workload/` then selects this site's batches, in one o
     leased        whole batches, from ranges of samples (leases) that the syncer hands out
     sliced        this site's slice of every batch
     interleaved   whole batches, in turn with the other sites
-    own           every batch, shuffled with a seed of this site's own
+    own           every batch, in an order that belongs to this site's seat
 
 A `Feed` is one input of every step, such as the labelled images. Most loops have one. A feed keeps
 its role when the loop creates a new iterator or a new loader for it. Only feeds are divided.
@@ -30,7 +30,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from itertools import count, islice
+from functools import cache
+from itertools import islice
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -41,11 +42,11 @@ from torch.utils.data import DataLoader
 from atoll.core.job import Assignment, Job
 from atoll.core.messages import RunProgress
 from atoll.core.received import MOST_STREAMS, StreamWindow
-from atoll.core.workload.dealing import LoaderState
+from atoll.core.workload.dealing import LoaderState, Order, Rotated
 from atoll.core.workload.epoch_ends import Epochs
 from atoll.core.workload.slicer import Slicer
 from atoll.core.workload.stream_epoch import StreamEpoch
-from atoll.learner.data import SharedSamples, reserve_for
+from atoll.learner.data import SharedSamples
 from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.epochs import SeededEpochs
 from atoll.learner.dataloader.fetching import BatchRequest
@@ -78,7 +79,10 @@ class Feed:
     windows: WindowSketches = field(default_factory=WindowSketches)
     is_verified: bool = True
     """False once the loop has left an epoch early. Sites then number their batches differently."""
-    epochs: Iterator[int] = field(default_factory=count)
+    epoch: int = -1
+    """The epoch that its current iterator reads."""
+    began_at_step: int = -1
+    """The loop's steps when that epoch began. A trainer that has only peeked begins it again."""
     began_at_s: float = 0.0
     """When its current iterator began."""
     num_taken: int = 0
@@ -128,8 +132,8 @@ class Dealer:
         self._seed_index: int | None = None
         """Part of the samplers' seeds: 0, unless the site's processes need different seeds to get
         different batches. None until the first training loader is known."""
-        self._num_adopted = Counter[tuple[int, int | None]]()
-        """How many loaders of each length and order were adopted, so that each gets a new seed."""
+        self._num_adopted = Counter[int]()
+        """How many loaders of each length were adopted."""
         self.num_drawn_early = 0
         """How many batches the loop may have drawn before `follow` was called."""
         self.slicer = Slicer(job, assignment, self._run_progress, learner.terms.protocol.M)
@@ -162,12 +166,6 @@ class Dealer:
     def epoch(self) -> int:
         """The epoch that the latest lease belongs to."""
         return max((feed.state.epoch for feed in self._feeds if feed.state), default=0)
-
-    @property
-    def stream_position(self) -> int:
-        """Where a restart has to continue, in batches; 0 if slices or leases already say that."""
-        has_stream = any(feed.state is None for feed in self._feeds)
-        return self.slicer.stream_position if has_stream or self.slicer.takes_turns else 0
 
     @property
     def stream_windows(self) -> tuple[StreamWindow, ...]:
@@ -334,6 +332,8 @@ class Dealer:
             feed = iteration.feed if iteration else self._feed_of(source)
             if feed is None:
                 return source.loader is not None and source.loader in self._others
+            if feed.began_at_step == self._num_steps and not self._is_following:
+                feed.num_taken = 0  # the trainer has only peeked
             self._take_over([source], [feed], self._next_batch() - source.num_taken)
         return source.num_drawn >= self._iterations[source].num_undealt
 
@@ -342,31 +342,34 @@ class Dealer:
         iteration = self._iterations.get(source)
         if iteration is None:
             assert source.loader is not None
-            return self._others[source.loader].own_epoch(source.num_drawn)
-        state, epoch = iteration.feed.state, next(iteration.feed.epochs)
+            return self._others[source.loader].own_epoch(
+                self._run_progress().seat, source.num_drawn
+            )
+        feed = iteration.feed
+        feed.epoch += feed.began_at_step != self._num_steps
+        state, feed.began_at_step = feed.state, self._num_steps
         assert state is not None
         if state.leases is not None:
             return state.leased_epoch(source.num_drawn, self.epochs)
-        if self._assignment.reading in ("sliced", "interleaved"):
-            return self.slicer.epoch(state, epoch, iteration.first_batch, source.num_drawn)
-        return state.own_epoch(source.num_drawn)
+        return self.slicer.epoch(state, feed.epoch, iteration.first_batch, source.num_drawn)
 
     def request(self, source: Source) -> BatchRequest:
         """What to fetch as the next batch of a stream."""
         assert source.epoch is not None
         is_divided = self._assignment.reading == "sliced" or self.slicer.takes_turns
-        is_shared = is_divided and self._run_progress().shares_data
+        run = self._run_progress()
+        is_shared = is_divided and run.shares_data
         return BatchRequest(
-            part=source.epoch.slice_ahead(source.num_requested),
+            part=source.epoch.slice_ahead(source.num_drawn, source.num_requested),
             least_samples=self.slicer.least_samples,
-            own_seed="" if is_shared else str(self._learner.data_seed),
+            own_seed="" if is_shared else str(self._learner.seed_of_seat(run.seat)),
         )
 
-    def delivered(self, source: Source) -> None:
-        """Note that the loop has taken a batch from this source."""
+    def delivered(self, source: Source, num_batches: int) -> None:
+        """Note that the loop has taken batches from this source."""
         iteration = self._iterations.get(source)
         if iteration is not None and iteration.num_begun == source.num_begun:  # no evaluation
-            iteration.feed.num_taken += 1
+            iteration.feed.num_taken += num_batches
 
     # ------------------------------------------------------------ a loader with a sampler
 
@@ -381,41 +384,42 @@ class Dealer:
         batch_samples = replace(job.data, num_batches=length).samples_in_batch(job.replicas)
         is_leased = feed is not None and self._assignment.reading == "leased"
         sampler, order = original_sampler(loader), feed.order if feed else None
-        # Paired feeds are adopted one after the other, and have to get the same seeds.
-        num_paired = max(1, sum(other.order == order for other in self._feeds))
-        number = self._num_adopted[length, order] // num_paired
-        self._num_adopted[length, order] += 1
         seed_index = f"{self._seed_index or 0}{f'/{order}' if order != 0 else ''}"
-        seat = 0 if learner.terms.has_own_data else learner.run_progress.seat
-        num_sites = learner.terms.protocol.M
-        own_seed, start = self._own_order(length, seat)
-        return LoaderState(
-            # Two orders of the batches: the one that all sites share, and this site's own.
-            common=SeededEpochs(sampler, f"{learner.run_seed}/{seed_index}"),
-            own=SeededEpochs(sampler, f"{own_seed}/{seed_index}/{number + 1}"),
-            num_batches=length_of(sampler),
-            batch_samples=batch_samples,
-            start=start,
-            leases=self._request_leases(loader, batch_samples) if is_leased else None,
-            seat=seat,
-            num_sites=num_sites,
-        )
+        common = SeededEpochs(sampler, f"{learner.run_seed}/{seed_index}")
+        self._num_adopted[length] += 1
+        # A feed continues its seat's order. Any other loader begins anew, so it needs a new seed.
+        suffix = seed_index if feed else f"{seed_index}/{self._num_adopted[length]}"
 
-    def _own_order(self, num_batches: int, seat: int) -> tuple[int, int]:
-        """The seed of this site's own order of a loader, and the batch at which its epochs begin.
+        @cache
+        def own_order(seat: int) -> Order:
+            # The first loop may begin to share its batches, and then find that its data is its own.
+            if feed and seat == 0 and self._assignment.reading in ("sliced", "interleaved"):
+                return common
+            seed, start = self._own_seed_and_start(length, seat, has_position=feed is not None)
+            return Rotated(SeededEpochs(sampler, f"{seed}/{suffix}"), start, length_of(sampler))
 
-        The site with seat k begins k/M of the way into each epoch. A trainer with several loaders
-        gets no leases, so its sites use one seed, and these starting points divide the data. With
-        two sites and 100 batches, of which 20 are trained, seat 1 begins at batch 60.
+        leases = self._request_leases(loader, batch_samples) if is_leased else None
+        return LoaderState(common, own_order, length_of(sampler), batch_samples, leases)
+
+    def _own_seed_and_start(
+        self, num_batches: int, seat: int, has_position: bool
+    ) -> tuple[int, int]:
+        """The seed of a seat's own order of a loader, and the batch at which its epochs begin.
+
+        Seat k begins k/M of the way into each epoch. A trainer with several loaders gets no leases,
+        so its sites use one seed, and these starting points divide the data. With two sites and 100
+        batches, of which 20 are trained, seat 1 begins at batch 60.
         """
         learner, job, num_sites = self._learner, self._job, self._learner.terms.protocol.M
+        seed = learner.seed_of_seat(seat) if has_position else learner.data_seed
+        if learner.terms.has_own_data:
+            return seed, 0
         num_done = int(learner.progress * job.total_steps * job.accumulation)
         lacks_leases = job.data.order == "unknown" and job.total_steps and not self._is_following
         # After the first epoch, or in a further seat, it could begin where another site began.
-        has_own_start = num_done < num_batches and seat < num_sites
-        if lacks_leases and has_own_start and not learner.terms.has_own_data:
+        if lacks_leases and num_done < num_batches and seat < num_sites:
             return learner.run_seed, (seat * num_batches + num_done) // num_sites
-        return learner.data_seed, (seat * num_batches // num_sites) % max(1, num_batches)
+        return seed, (seat * num_batches // num_sites) % max(1, num_batches)
 
     def _request_leases(
         self, loader: DataLoader[Any], batch_samples: float
@@ -426,9 +430,9 @@ class Dealer:
         if length_of(loader.dataset) != num_samples:
             return None
         self._limit_prefetching(loader)
-        # How many samples to lease in advance, so that the loader never runs out.
-        reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
-        leases = self._learner.shared_samples(num_samples, reserve)
+        step_samples = math.ceil(batch_samples * self._assignment.accumulation)
+        prefetched = math.ceil(batch_samples * (1 + num_prefetched(loader)))
+        leases = self._learner.shared_samples(num_samples, step_samples, prefetched)
         return leases if leases.is_leased else None  # the run may not lease out this dataset
 
     def _limit_prefetching(self, loader: DataLoader[Any]) -> None:

@@ -161,7 +161,10 @@ def _next_batch(original: Callable[[Any], Any], iterator: Any) -> Any:
     except StopIteration:
         source.is_exhausted = True
         raise
-    source.took_batch()
+    # A loader that restores its state, such as torchdata's, draws from the sampler to skip batches.
+    num_in_flight = getattr(iterator, "_send_idx", 0) - getattr(iterator, "_rcvd_idx", 0)
+    is_first = not source.num_taken
+    source.took_batch(max(0, source.num_drawn - num_in_flight - 1) if is_first else 0)
     return batch
 
 

@@ -100,7 +100,7 @@ def _new_seat(
     num_expected_sites = learner.terms.protocol.M
     num_seats = 1 if learner.terms.has_own_data else num_expected_sites
     batches_per_step = assignment.accumulation
-    start = run.stream_position  # how far this seat had read before a restart
+    start = run.position  # how far this seat was merged before a restart
     if not start and run.in_steps:  # the run's length is in steps, and not in tokens
         # This seat has read nothing, but an earlier run or a checkpoint may have trained some
         # steps. Those are steps of the trainer's config, which Atoll has since divided into

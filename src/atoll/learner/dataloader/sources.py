@@ -64,8 +64,8 @@ class DealerProtocol(Protocol):
     def request(self, source: Source) -> BatchRequest:
         """What to fetch as the next batch of a stream."""
 
-    def delivered(self, source: Source) -> None:
-        """Note that the loop has taken a batch from this source."""
+    def delivered(self, source: Source, num_batches: int) -> None:
+        """Note that the loop has taken batches from this source."""
 
 
 @dataclass
@@ -140,13 +140,13 @@ class Source:
         """A block in which the global generators have the stream's own state, if it has one."""
         return nullcontext() if self._random is None else self._random.in_use()
 
-    def took_batch(self) -> None:
-        """Note that the loop has got a batch."""
-        self.num_taken += 1
+    def took_batch(self, num_skipped: int = 0) -> None:
+        """Note that the loop has got a batch, after its loader has skipped some by itself."""
+        self.num_taken += num_skipped + 1
         if torch.is_grad_enabled():
             self.last_read_at_s = time.monotonic()
         if state.dealer is not None:
-            state.dealer.delivered(self)
+            state.dealer.delivered(self, num_skipped + 1)
 
     # ------------------------------------------------------------ a stream
 

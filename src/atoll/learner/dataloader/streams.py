@@ -30,6 +30,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from atoll.core.messages import RunProgress
+from atoll.core.received import SeatProgress
 from atoll.core.workload.seats import MAX_ADDED_STREAM_SEATS
 from atoll.learner.dataloader.epochs import PrivateRandom, Seeds
 
@@ -72,6 +73,10 @@ class StreamSeat:
         """How many samples have been read, including before a restart and by prefetching."""
         return int(self.shared[_POSITION])
 
+    def progress(self, run: RunProgress, num_steps: int) -> SeatProgress:
+        """The position, for the syncer."""
+        return SeatProgress(self._seat_number, run.life, self.position, self.position, num_steps)
+
     @property
     def num_skipped(self) -> int:
         """How many samples have been skipped so far. This shows that a long skip hasn't hung."""
@@ -90,7 +95,7 @@ class StreamSeat:
         """Take note of seats that the run has added. Call this after each step."""
         self.shared[_HAS_STEPPED] = 1
         # `run.added_at` has the position from which each added seat should take samples.
-        earliest = run.stream_position + self._margin
+        earliest = run.position + self._margin
         for position in run.added_at[self._num_added :]:
             self.shared[_ADDED_AT + self._num_added] = max(position, earliest)
             self._num_added += 1

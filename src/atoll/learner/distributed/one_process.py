@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 
 from atoll.core import events as ev
+from atoll.core.workload.lease_reader import lacks_leases
 from atoll.learner.channel import BoundaryDone, StepReport
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone
@@ -57,6 +58,10 @@ class OneProcess:
     def must_leave(self, was_told: bool) -> bool:
         """Whether the loop has to end. `was_told`: this process got a signal to leave."""
         return was_told
+
+    def lacks_leases(self, report: StepReport) -> bool:
+        """Whether the loop has to wait for more samples before its next step."""
+        return lacks_leases(self.channel.progress.leases, report.lease, report.ahead)
 
     def cross_boundary(self, report: StepReport) -> None:
         """Cross a boundary: do the driver's operations, and report the step."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 TEXT_BYTES = 400
 """The room for `RankStatus.text`."""
-JSON_BYTES = 4000
+JSON_BYTES = 5000
 """The room for `RankStatus.json`: enough for the longest possible progress or metrics."""
 RUNNING, ENDED, FAILED, CRASHED = range(4)
 """The values of `RankStatus.end`. `FAILED` means that the driver stopped with an error, such as a
@@ -41,6 +41,8 @@ class RankStatus(NamedTuple):
     """Ends `Together.cross_until` in all processes."""
     joined: bool = False
     """Whether the learner has joined the run."""
+    lacks_leases: bool = False
+    """Whether the loop has to wait for more samples before its next step."""
     now_s: float = 0.0
     """The first process's monotonic clock."""
     incarnation: int = 0
@@ -68,7 +70,7 @@ class RankStatus(NamedTuple):
         return RankStatus._make((*before_code, _text(code), _text(text)))
 
 
-_STATUS = struct.Struct(f"<qqqd???dq{JSON_BYTES}sq32s{TEXT_BYTES}s")
+_STATUS = struct.Struct(f"<qqqd????dq{JSON_BYTES}sq32s{TEXT_BYTES}s")
 """The binary format of a `RankStatus`: one item for each field, in the same order."""
 STATUS_BYTES = _STATUS.size
 

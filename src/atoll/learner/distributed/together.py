@@ -39,6 +39,7 @@ from atoll.common.links import LinkError
 from atoll.core import events as ev
 from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
+from atoll.core.workload.lease_reader import lacks_leases
 from atoll.learner.channel import BoundaryDone, Channel, StepReport
 from atoll.learner.device_scalars import Scalar, finite_metrics
 from atoll.learner.distributed.lifeline import Lifeline
@@ -119,6 +120,12 @@ class Together:
     def must_stop(self) -> bool:
         """Whether the run has told the loop to stop, as of the last boundary."""
         return self.channel.progress.must_stop
+
+    def lacks_leases(self, report: StepReport) -> bool:
+        """Whether the loop has to wait for more samples. The first process decides, because the
+        others may not read the loader.
+        """
+        return bool(self._statuses) and self._statuses[0].lacks_leases
 
     def tell_driver(self, event: object) -> None:
         """Send an event to the driver, if it runs in this process."""
@@ -299,7 +306,7 @@ class Together:
         """What this process tells the others. `_apply_statuses` reads it at the next boundary."""
         num_ready = self._num_done + len(self.operations.ready)
         own = self._local_channel
-        crash, over = own.crash, own.over
+        crash, over, progress = own.crash, own.over, own.progress
         end, code, text = RUNNING, "", own.trouble
         if crash is not None:
             end, text = CRASHED, f"{type(crash).__name__}: {crash}"
@@ -314,9 +321,10 @@ class Together:
             is_closing=is_closing,
             stop=stop,
             joined=own.joined,
+            lacks_leases=lacks_leases(progress.leases, report.lease, report.ahead),
             now_s=time.monotonic(),
             incarnation=own.incarnation,
-            json=msgspec.json.encode(own.progress) if self.ranks.is_first else _metrics_of(report),
+            json=msgspec.json.encode(progress) if self.ranks.is_first else _metrics_of(report),
             end=end,
             code=code,
             text=text,

@@ -144,10 +144,9 @@ class SlicedScript(Script):
     ) -> None:
         loader = LoaderState(
             common=self._order,
-            own=self._order,
+            own=lambda _: self._order,
             num_batches=len(self._order.batches),
             batch_samples=self.task.batch_size,
-            start=0,
         )
         plan = self.plan(name, site)
         self._slicers[name] = Slicer(plan.job, plan.assignment, run_progress)
@@ -159,7 +158,7 @@ class SlicedScript(Script):
         return samples
 
     def received(self, name: str) -> Received:
-        return Received(sliced=self._slicers[name].progress)
+        return Received(progress=self._slicers[name].progress)
 
 
 class PlaceholderScript(Script):

@@ -12,7 +12,7 @@ resumes from them after a restart. The model is split into *fragments*, each mer
     download.py    chooses the fewest files that bring a reader to the newest version
     retention.py   deletes what is no longer needed
     versions.py    follows the log, to find each fragment's newest files
-    core_state.py  reads the syncer's state from a snapshot; `*_0_6.py` convert older snapshots
+    core_state.py  reads the syncer's state from a snapshot
     documents.py   the last status, and other files that are only for display or export
     identity.py    tells runs of the same name apart
     rollback.py    returns to an earlier model; `moving.py` moves a run to another store
