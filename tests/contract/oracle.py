@@ -31,6 +31,8 @@ COMPLETE, ERROR, SUSPENDED, INCOMPLETE = 0, 2, 3, 4
 CRASHES = ("kill", "error", "caught_error")
 UNMERGED_STEPS = 12
 """A site that dies has a round or two of steps that are only in some fragments."""
+ENOUGH = 0.95
+LEASED = ("trainer", "rl_trainer", "marked")
 UNHEARD_SHARE = 0.05
 """How far past the config's length sites may train while they can't hear the run."""
 IDLE_SLACK_S = 600.0
@@ -253,7 +255,7 @@ class Oracle:
                 dues = {-2: wanted * sum(dues.values())} | {key: dues[key] for key in others}
                 wanted = 1.0
             for dataset, due in dues.items():
-                if amounts[dataset] + case.M * step < 0.95 * due * wanted:
+                if amounts[dataset] + case.M * step < ENOUGH * due * wanted:
                     share = amounts[dataset] / due
                     raise Broken(f"1: exit 0 with {share:.0%} of dataset {dataset}")
         elif code == SUSPENDED:
@@ -266,13 +268,12 @@ class Oracle:
             if not self._may_be_suspended():
                 raise Broken("4: suspended, although every site has come in time")
         elif code == INCOMPLETE:
-            # Slices and parts of a stream that a loop has trained, and then lost, stay missed.
+            # Slices that a loop has trained, and then lost, stay missed.
             lost = sum(
                 len(self._steps[each][1]) * (1 - self._weights[each]) for each in self._in_outage
             )
-            enough = 0.95 * sum(self._due().values()) * self._share_wanted() - case.M * step
-            cannot_go_back = case.way == "sliced" or case.loader == "stream"
-            may_miss = cannot_go_back and lost and sum(amounts.values()) + lost >= enough
+            enough = ENOUGH * sum(self._due().values()) * self._share_wanted() - case.M * step
+            may_miss = case.way == "sliced" and lost and sum(amounts.values()) + lost >= enough
             has_run_out = case.way not in LOOPS and self._seems_run_out
             if not (self._has("down") or may_miss or has_run_out):
                 raise Broken("4: incomplete, although nobody has stopped it")
@@ -350,5 +351,9 @@ class Oracle:
             ahead += self._before_last_loop  # late data makes up for what was trained without it
         if sum(amounts.values()) > due + slack + ahead:
             raise Broken(f"3: the run is {sum(amounts.values()) / due:.0%} of its config")
-        if repeated > slack + ahead * (case.way in ("own", "non_iid")):
+        if case.way in ("own", "non_iid"):
+            slack += ahead
+        if case.way in LEASED:  # other samples stand in for the reserves that stay unread
+            slack += (1 - ENOUGH) * due
+        if repeated > slack:
             raise Broken(f"2: {repeated / due:.0%} of the samples are trained twice")

@@ -81,6 +81,8 @@ class Credit:
     whole_steps: float = 0.0
     """All of the loop's steps up to this pseudo-gradient, in whole batches. Four steps on half of
     each batch make 2."""
+    repeats: float = 0.0
+    """With leases: the work that was left out of `work`, because of `Seat.repeats_by_fragment`."""
 
 
 @dataclass(frozen=True, slots=True)

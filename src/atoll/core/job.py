@@ -101,6 +101,11 @@ class Data:
         """Whether this is an unedited loop's stream, which is divided batch by batch."""
         return self.order in ("begun_stream", "shared")
 
+    @property
+    def can_go_back(self) -> bool:
+        """Whether a site can read an earlier batch again. With a stream, it can't."""
+        return self.num_batches > 0 and not self.is_loop_stream
+
     def samples_in_batch(self, replicas: int) -> float:
         """How many samples one batch of all `replicas` processes uses up. If the sampler packs or
         repeats samples, this is the mean over an epoch.

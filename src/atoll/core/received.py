@@ -37,8 +37,8 @@ class SeatProgress(NamedTuple):
 
     seat: int = 0
     """The site's numbered place in the run."""
-    life: int = 0
-    """The site's life when it drew the batch. After rejoining, it may have to go back."""
+    setbacks: int = 0
+    """`RunProgress.setbacks` when the site drew the batch."""
     position: int = 0
     """The end of the last batch that the loop has trained on."""
     drawn: int = 0

@@ -23,7 +23,7 @@ from atoll.core.workload.order import EpochOrder
 from atoll.learner.channel import Channel
 from atoll.learner.errors import DataError
 
-RESERVE_STEPS = 4
+RESERVE_STEPS_TOGETHER = 4
 """With several processes, a lease takes about this many steps to arrive."""
 
 
@@ -46,7 +46,8 @@ class SharedSamples:
     lease out the dataset.
     """
 
-    def __init__(self, channel: Channel, order: EpochOrder):
+    def __init__(self, channel: Channel, order: EpochOrder, num_processes: int = 1):
+        self._reserve_steps = 1 if num_processes == 1 else RESERVE_STEPS_TOGETHER
         self._channel = channel
         """Has the syncer's latest news, including this site's leases, in `progress`."""
         self._order = order
@@ -82,7 +83,7 @@ class SharedSamples:
     def stepped(self) -> None:
         """Adapt the reserve to the samples that a step has taken, which may be many batches."""
         self.step_samples = self._num_taken or self.step_samples
-        num_samples = self._num_prefetched + RESERVE_STEPS * self.step_samples
+        num_samples = self._num_prefetched + self._reserve_steps * self.step_samples
         num_leases = ceil_div(num_samples, max(1, self._channel.progress.lease_items))
         self.num_ahead, self._num_taken = min(MOST_ASKED, 1 + num_leases), 0
 

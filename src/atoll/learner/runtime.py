@@ -303,7 +303,8 @@ class LearnerRuntime(LearnerFacts):
         if num_shared not in (0, num_samples):
             log.warning(OTHER_SIZE, num_shared, num_samples)
         elif self._channel.progress.lease_items:  # the size of a lease; 0 if there are no leases
-            samples = SharedSamples(self._channel, EpochOrder(num_samples, self.run_seed))
+            run_order = EpochOrder(num_samples, self.run_seed)
+            samples = SharedSamples(self._channel, run_order, self._processes.ranks.size)
             self._reporter.leased = samples
             samples.reserve(step_samples, num_prefetched)
             self._processes.cross_boundary(self._reporter.report())  # which asks for the leases

@@ -63,7 +63,7 @@ _COUNTS = (
     "step epoch first_sample merged merged_number budget fragment tau base heard versions "
     "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
     "done_step batch_size num_batches num_rows replicas steps_done least_rows seat "
-    "settled skipped tokens_before num_samples first_step_samples window life leased_samples "
+    "settled skipped tokens_before num_samples first_step_samples window setbacks leased_samples "
     "added_at num_sites rounds steps_before signs_of_life position drawn period num_loaders"
 )
 """The names of the fields that hold a non-negative integer."""

@@ -317,6 +317,6 @@ class LearnerCore:
             or wants_other_data_reserve
         )
         state.loop = event
-        self._fragments.carried_out(event)
+        self._fragments.carried_out(event, stepped)
         # A learner without a life only reports to ask for one, and once per heartbeat is enough.
         self._reporter.is_due = bool(state.incarnation) and has_changed

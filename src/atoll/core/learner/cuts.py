@@ -155,7 +155,7 @@ class LearnerCuts:
         will_carry_work = planned_install.reason.code == install_rule.CARRIED
         return holding.fetched if will_carry_work else holding.next_base
 
-    def on_cut_taken(self, holding: Holding, id: PseudoGradientId) -> None:
+    def on_cut_taken(self, holding: Holding, id: PseudoGradientId, has_stepped: bool) -> None:
         """The loop has copied a fragment: record the pseudo-gradient, and queue its upload."""
         state, ledger = self.state, holding.ledger
         holding.cut = None
@@ -166,7 +166,8 @@ class LearnerCuts:
             self._out.add(
                 fx.Forget(id, holding.number, Reason("empty", "there is no new work to send"))
             )
-            if state.phase != TRAINING or state.has_stopped:  # there is no next step
+            # A loop that waits for samples crosses boundaries without steps.
+            if state.phase != TRAINING or state.has_stopped or not has_stepped:
                 holding.call = 0
             return
         # `install_rule.py` needs this to tell whether this work was already cut, and refused.

@@ -99,7 +99,7 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ news from the loop
 
-    def carried_out(self, event: ev.StepBoundary) -> None:
+    def carried_out(self, event: ev.StepBoundary, has_stepped: bool) -> None:
         """The loop reports which orders it carried out. It installs before it cuts."""
         for fragment in event.installs:
             holding = self.state.holding(fragment)
@@ -108,7 +108,7 @@ class LearnerFragments:
         for fragment in event.cuts:
             holding = self.state.holding(fragment)
             if holding is not None and holding.cut is not None:
-                self._cuts.on_cut_taken(holding, holding.cut)
+                self._cuts.on_cut_taken(holding, holding.cut, has_stepped)
 
     # ------------------------------------------------------------ leaving and rejoining
 

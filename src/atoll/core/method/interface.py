@@ -112,7 +112,7 @@ class Workload(Protocol):
         """
 
     def free_data(self, member: MemberView) -> None:
-        """Let other sites have the data that is still assigned to this site."""
+        """Let other sites have the data that this site was given, and hasn't begun."""
 
     # How much does a site's work count?
 

@@ -8,7 +8,7 @@ knows about the user's *job*, which is the training as one machine would run it.
     who reads what     leases.py, reserves.py (whole batches); slices.py, reslicing.py,
                        slice_sizes.py (parts)
     plain loops        loops.py, and the files named loop_*.py
-    what work counts   merges.py
+    what work counts   merges.py, setbacks.py
     non-IID data       iid_watch.py, iid.py, shares.py, share_weights.py, late_data.py
     learning rate      learning_rate.py
     what sites hear    orders.py

@@ -8,7 +8,7 @@ read more. A block's states are:
     not handed out yet  ->  held by a life  ->  done
                              ^      |
                              |      v
-                           returned (its site is gone)
+                           returned (its work is lost)
 
 A block is done when its work is merged, and not when it has been read, because lost work has to be
 done again. For example, site a holds leases 7, 8 and 9:
@@ -17,7 +17,7 @@ done again. For example, site a holds leases 7, 8 and 9:
     step 40 is merged into every fragment    lease 7 is done
     a dies                                   the blocks of 8 and 9 are handed out next
 
-The samples of a site that stays alive aren't repeated, even if a merge drops its work.
+The same happens if a stays alive, but its work is dropped (`setbacks.py`).
 
 The dataset is the one that the run file names, or else that of the first trusted site that can read
 leases. `reserves.py` grants and ends leases, and logs both. After a crash of the syncer, the log
@@ -232,9 +232,12 @@ class LeaseBook:
         self.returned = sorted([*self.returned, *lease.blocks])
         return lease
 
-    def give_back(self, life: int) -> None:
-        """Return the blocks of a life that has ended."""
+    def give_back(self, life: int, before: float = math.inf) -> None:
+        """Return the blocks of a life's leases, or only of those numbered below `before`."""
         for lease in self.by_life.pop(life, ()):
+            if lease.number >= before:
+                self.by_life.setdefault(life, []).append(lease)
+                continue
             self.returned += lease.blocks
             if lease.is_begun:
                 self.repeated_samples += len(self.positions_of(lease.blocks))

@@ -68,13 +68,18 @@ def is_length_as_planned(state: WorkloadState) -> bool:
 
 
 def have_stopped_early(state: WorkloadState) -> bool:
-    """Whether the loops have ended well before the length in their configs."""
+    """Whether a loop has ended well before the length in its config. Without that length, the
+    longest loop over the same data is the guide.
+    """
     ends = final_loop_ends(state)
-    return any(
-        0 < seat.end.work < ENOUGH * planned_work(state, seat) and seat.end.is_early
-        for seat in state.seats.taken.values()
-        if seat.end is not None and seat.end in ends
-    )
+    seats = state.seats.taken.values()
+    ended = [(seat, seat.end) for seat in seats if seat.end is not None and seat.end in ends]
+
+    def length_of(seat: Seat) -> float:
+        same_data = (end for other, end in ended if other.plan.dataset.id == seat.plan.dataset.id)
+        return planned_work(state, seat) or max(end.work for end in same_data)
+
+    return any(end.is_early and 0 < end.work < ENOUGH * length_of(seat) for seat, end in ended)
 
 
 def _has_overrun(state: WorkloadState, member: MemberView) -> bool:

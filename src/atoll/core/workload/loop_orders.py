@@ -87,7 +87,7 @@ def stretches_for(
     stretches = slices.stretches_of(state, state.sites[member.name].seat)
     # A loop that reports sample positions is slicing already. It gets its stretches even if they
     # are empty, because no stretches at all would make it train on whole batches.
-    has_reported_positions = bool(state.life_of(member).reached)
+    has_reported_positions = member.report.received.progress is not None
     has_slices = any(stretch.part.size for stretch in stretches)
     if not (has_slices or has_reported_positions):
         return ()

@@ -42,7 +42,7 @@ def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> N
     slices.note_current_slice(state, member, is_sliced=kind_of(state, run) == "sliced")
     if progress is None:
         return
-    position = progress.position if progress.life == member.incarnation else 0
+    position = progress.position if progress.setbacks == state.sites[member.name].setbacks else 0
     reached = Reached(member.step, progress.whole_steps, progress.seat, position)
     life = state.life_of(member)
     if not life.reached:  # add step 0. Assume that the earlier steps had its present slice
@@ -70,15 +70,18 @@ def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient)
     step_work = state.length.step_work_of(state.plan_of(member))  # of a step on whole batches
     seat_number = state.sites[member.name].seat
     life = state.life_of(member)
+    num_steps = max(0, min(merged.steps, merged.at_step - life.setback_step))
     if not life.reached:  # it reads leases, or hasn't reported yet
-        return Credit(seat_number, work=merged.steps * step_work * life.batch_slice.size)
-    first = _reached_at(life, merged.at_step - merged.steps)
+        work = num_steps * step_work * life.batch_slice.size
+        repeats = state.seats.numbered(seat_number).repeats_by_fragment.get(merged.fragment, 0.0)
+        return Credit(seat_number, work=max(0.0, work - repeats), repeats=min(work, repeats))
+    first = _reached_at(life, merged.at_step - num_steps)
     last = _reached_at(life, merged.at_step)
     # A restarted site repeats steps that only some fragments have. They count once for each.
     had = state.seats.numbered(last.seat).position_by_fragment.get(merged.fragment, 0)
     repeated = takewhile(lambda each: each.seat == last.seat and each.position <= had, life.reached)
     counted_from = max(each.whole_steps for each in (first, *(repeated if had else ())))
-    whole_steps = min(merged.steps, max(0.0, last.whole_steps - counted_from))
+    whole_steps = min(num_steps, max(0.0, last.whole_steps - counted_from))
     return Credit(
         seat=last.seat,
         work=whole_steps * step_work,

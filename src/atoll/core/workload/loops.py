@@ -193,9 +193,5 @@ def owes_work(
 ) -> bool:
     """Whether seat `number` still owes work. An ended loop isn't run again for a few lost steps."""
     seat = state.seats.taken.get(number)
-    if seat and seat.end and seat.plan.job.data.is_loop_stream and kind_of(state, run) == "own":
-        stream_samples = seat_work_total(state, settings, run, number)
-        if slices.position_of(state, number) >= ENOUGH * stream_samples > 0:
-            return False  # a stream can't go back to the work that was dropped on its way
     forgiven = (1 - ENOUGH) * seat.merged_work if seat and seat.end else 0.0  # 5% of its work
     return seat_work_left(state, settings, run, number) > forgiven

@@ -49,8 +49,8 @@ def add_to_totals(
     if merge.is_rollback and merged_length_before:
         _scale_totals(state, kept=state.view.merged_length / merged_length_before)
     for term in merge.terms:
+        _update_life(state, merge.fragment, term, is_recovered)
         _add_term(state, run, merge.fragment, term)
-        _update_life(state, term, is_recovered)
     if merge.is_rollback:  # every site has to rejoin
         for member in state.view.roster.members.values():
             if member.state != LEFT:
@@ -87,17 +87,23 @@ def _add_term(state: WorkloadState, run: RunSettings, fragment: int, term: Merge
     site.merged_work += earned.work * model_fraction
     if seat := state.seats.taken.get(earned.seat):
         seat.merged_work += earned.work * model_fraction
-        if earned.position > seat.position_by_fragment.get(fragment, 0):
+        if term.counts and earned.position > seat.position_by_fragment.get(fragment, 0):
             seat.position_by_fragment[fragment] = earned.position
+        if repeats := seat.repeats_by_fragment.get(fragment):
+            seat.repeats_by_fragment[fragment] = max(0.0, repeats - earned.repeats)
 
 
-def _update_life(state: WorkloadState, term: MergeTerm, is_recovered: bool) -> None:
+def _update_life(state: WorkloadState, fragment: int, term: MergeTerm, is_recovered: bool) -> None:
     """Note a merged term in its sender's `Life`, the state that lasts from joining to leaving."""
     member, sent = state.view.roster.members.get(term.learner), term.pseudo_gradient
     if member is None or member.incarnation != sent.id.incarnation:
         return  # the site is gone, or has rejoined since it sent this
     life = state.life_of(member)
     life.counted_fraction = term.counts
+    if sent.at_step - sent.steps > life.counted_step_by_fragment.get(fragment, 0):
+        state.seat_of(member).note_gap(len(state.view.fragments))
+    if term.counts:
+        life.counted_step_by_fragment[fragment] = sent.at_step
     if is_recovered and member.state != LEFT and term.credit is not None:
         # Sites report their positions, but reports aren't logged. So use the credit's position.
         loop_steps.restore_position(life, sent.at_step, term.credit)

@@ -56,7 +56,7 @@ def progress_for(
         # Its data, if it gets no leases.
         position=slices.position_of(state, seat) if site else 0,
         seat=seat,
-        life=member.incarnation,
+        setbacks=site.setbacks if site else 0,
         added_at=tuple(state.seats.added_stream_starts),
         shares_data=loops.do_sites_share_data(state, run),
         has_resumed=state.life_of(member).has_resumed,

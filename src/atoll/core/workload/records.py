@@ -12,6 +12,7 @@ strings. The same code applies a record live and after a restart, so both give t
     retired       a site is no longer expected             `commands.py`
     gave_up       a site's command won't be restarted      `commands.py`
     lease, read   samples were leased, or are merged       `reserves.py`
+    setback       a site's work was dropped                `setbacks.py`
     loop          which seat a plain loop has              `loop_seats.py`
     slices        how the seats divide each batch          `reslicing.py`
     non-iid       the data has turned out to be non-IID    `iid_watch.py`
@@ -36,7 +37,7 @@ from atoll.core.plans import NO_PLAN
 from atoll.core.reasons import SUSPENDED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import GAVE_UP, INITIAL, LEFT, TRAINING
-from atoll.core.workload import join_records, seat_records
+from atoll.core.workload import join_records, seat_records, setbacks
 from atoll.core.workload.leases import blocks_in
 from atoll.core.workload.state import Missing, WorkloadState
 
@@ -64,7 +65,9 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
                 int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields)
             )
         case "read":
-            state.leases.remove(blocks_in(fields))
+            _finish_lease(state, fields)
+        case "setback":
+            setbacks.apply(state, fields)
         case "loop":
             seat_records.apply_loop(state, fields, num_fragments=settings.P)
         case "slices":
@@ -72,6 +75,14 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
         case "non-iid":
             state.non_iid_why = fields["why"]
             state.length.extra_work = int(fields["extra"])  # added for data that is behind
+
+
+def _finish_lease(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `read` record: a lease that a life had used up at `step` is merged."""
+    state.leases.remove(blocks_in(fields))
+    member = state.view.roster.members.get(fields["learner"])
+    if member is not None and member.incarnation == int(fields["incarnation"]):
+        state.life_of(member).done_step = int(fields["step"])
 
 
 def _give_up(state: WorkloadState, fields: Fields) -> None:

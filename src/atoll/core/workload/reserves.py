@@ -140,9 +140,12 @@ def end_leases(
 
     If `count_unsaved`, merges that have been started but not yet saved count too.
     """
-    if not state.leases.held_by(member.incarnation):
+    is_merging_paused = not state.life_of(member).counted_fraction
+    if is_merging_paused or not state.leases.held_by(member.incarnation):
         return
     step = state.view.merged_step(member.name, count_unsaved)
     for lease in state.leases.done_leases(member.incarnation, step):
         reason = Reason("read", f"lease {lease.number} is merged into every fragment")
-        out.record("read", fields_of(lease), reason, wait=False)
+        life = {"learner": member.name, "incarnation": str(member.incarnation)}
+        fields = {**fields_of(lease), **life, "step": str(int(lease.used_at_step))}
+        out.record("read", fields, reason, wait=False)

@@ -42,6 +42,8 @@ def take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
         run_waits_for_loop = plan.assignment.ends_itself
         if not run_waits_for_loop:  # the run will stop this site, so no earlier end applies
             seat.end = None
+    else:
+        seat.note_gap(len(state.view.fragments))
     # A loop that resumes from its own checkpoint has fewer steps left, but its seat isn't shorter.
     is_plain_loop = plan.job.ends_itself
     is_resumed = is_plain_loop and plan.job.total_steps < seat.plan.job.total_steps
@@ -134,6 +136,7 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
         site.seat = number
         state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
     seat = state.seats.taken[number]
+    seat.go_back_to_gap()
     seat.runs_to_own_end = "is_whole" in fields
     seat.work_before_loop = float(fields["began_at"])
     is_restarted = seat.work_before_loop > 0

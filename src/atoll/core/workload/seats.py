@@ -66,6 +66,12 @@ class Seat:
 
     position_by_fragment: dict[int, int] = field(default_factory=dict)
     """The position up to which its steps are merged into each model fragment."""
+    repeats_by_fragment: dict[int, float] = field(default_factory=dict)
+    """The work that each fragment has counted for leases that were then handed out again. So that
+    those samples count once, the seat's next merges earn this much less (`setbacks.py`)."""
+
+    gap_position: int | None = None
+    """Where its loop's stream first went on although work was lost; None if it never has."""
 
     work_before_loop: float = 0.0
     """The work that was already done when its latest plain loop began; above 0 after a restart."""
@@ -83,6 +89,18 @@ class Seat:
         fragments = range(num_fragments)
         positions = sorted(self.position_by_fragment.get(fragment, 0) for fragment in fragments)
         return positions[(num_fragments - 1) // 2]
+
+    def note_gap(self, num_fragments: int) -> None:
+        """Note that the seat's site goes on beyond its merged work, if it can't go back."""
+        reads_whole_stream = self.plan.assignment.reading != "sliced"
+        if self.plan.job.data.is_loop_stream and reads_whole_stream and self.gap_position is None:
+            self.gap_position = self.resume_position(num_fragments)
+
+    def go_back_to_gap(self) -> None:
+        """Let a new loop train what the ended one has left out."""
+        if self.end is not None and self.gap_position is not None:
+            self.position_by_fragment = dict.fromkeys(self.position_by_fragment, self.gap_position)
+            self.gap_position = None
 
     def skip_to(self, position: int, num_fragments: int) -> None:
         """Count the seat's data up to `position` as merged into every fragment."""

@@ -52,8 +52,8 @@ class Pick(NamedTuple):
     stretch: Stretch | None = None
     """The stretch that has the site's slice of the batch; None if the site has no slices."""
     seat: int = 0
-    life: int = 0
-    """The site's seat and life when the pick was made."""
+    setbacks: int = 0
+    """The site's seat and setbacks when the pick was made."""
     size: float = 1.0
     """The slice's fraction of the batch."""
     stays_whole: bool = True
@@ -97,7 +97,7 @@ class Slicer:
         self._num_to_skip = 0
         """The next pick's `num_skipped`."""
         self._drawn_for = 0, 0
-        """The seat and the life of the latest pick."""
+        """The seat and the setbacks of the latest pick."""
         self._stretch = Stretch(first_sample=0, period=self._batch_size, part=WHOLE)
         """The stretch that the next batch belongs to."""
         self._num_steps = 0
@@ -115,15 +115,15 @@ class Slicer:
             del self._picks[oldest]
         run, pick = self._run_progress(), self._picks.get(self.num_trained - 1)
         if pick is not None:
-            seat, life, size = pick.seat, pick.life, pick.size
+            seat, setbacks, size = pick.seat, pick.setbacks, pick.size
             position = (pick.number + 1) * self._batch_size
         elif run.stretches or self._picks:  # the script has drawn this batch by itself
-            seat, life, position, size = run.seat, run.life, run.position, run.part.size
+            seat, setbacks, position, size = run.seat, run.setbacks, run.position, run.part.size
         else:
             return
         whole_steps = (self.progress or SeatProgress()).whole_steps + size  # two halves make 1
         drawn = self._next_number * self._batch_size
-        self.progress = SeatProgress(seat, life, position, drawn, whole_steps)
+        self.progress = SeatProgress(seat, setbacks, position, drawn, whole_steps)
 
     # ------------------------------------------------------------ making the picks
 
@@ -146,7 +146,7 @@ class Slicer:
             self._move_to(self._first_number(run))
         elif self._has_to_move(run):
             self._move_to(run.position // self._batch_size)
-        self._drawn_for = run.seat, run.life
+        self._drawn_for = run.seat, run.setbacks
         if is_first and run.has_resumed:  # the script has moved its stream there by itself
             self._num_to_skip = 0
         pick = self._next_slice(run) if run.stretches else self._next_whole_batch(run)
@@ -159,12 +159,9 @@ class Slicer:
         self._next_number = number
 
     def _has_to_move(self, run: RunProgress) -> bool:
-        """Whether the site has got another seat, or has lost its unmerged work and can go back to
-        it. A stream can't.
-        """
-        data, (seat, life) = self._job.data, self._drawn_for
-        can_go_back = data.num_batches > 0 and not data.is_loop_stream
-        return seat != run.seat or (life != run.life and can_go_back)
+        """Whether the site has got another seat, or has lost its unmerged work and goes back to it."""
+        seat, setbacks = self._drawn_for
+        return seat != run.seat or (setbacks != run.setbacks and self._job.data.can_go_back)
 
     def _first_number(self, run: RunProgress) -> int:
         """The first batch to pick: where the seat has stopped, or an earlier run has."""
@@ -179,7 +176,7 @@ class Slicer:
         is_shared = self.takes_turns and run.shares_data
         while is_shared and not self._is_own_turn(run):
             self._move_to(self._next_number + 1)
-        return Pick(self._next_number, self._num_to_skip, is_shared, None, run.seat, run.life)
+        return Pick(self._next_number, self._num_to_skip, is_shared, None, run.seat, run.setbacks)
 
     def _is_own_turn(self, run: RunProgress) -> bool:
         """Whether the next batch is this seat's. Seats that were added later also get turns."""
@@ -210,7 +207,7 @@ class Slicer:
         stays_whole = self._num_steps < self.num_whole_steps
         self.has_sliced |= size < 1 and not stays_whole
         number, skipped = self._next_number, self._num_to_skip
-        return Pick(number, skipped, True, self._stretch, run.seat, run.life, size, stays_whole)
+        return Pick(number, skipped, True, self._stretch, run.seat, run.setbacks, size, stays_whole)
 
     def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
         """Skip to the next batch of which the seat has a slice.

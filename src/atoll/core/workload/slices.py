@@ -42,7 +42,8 @@ def position_of(state: WorkloadState, number: int) -> int:
     member = state.view.roster.members.get(seat.site)
     progress = member.report.received.progress if member else None
     merged = seat.resume_position(len(state.view.fragments))
-    if member and progress and (progress.seat, progress.life) == (number, member.incarnation):
+    site = state.sites.get(seat.site)
+    if site and progress and (progress.seat, progress.setbacks) == (number, site.setbacks):
         return max(progress.position, merged)
     return merged
 

@@ -82,6 +82,12 @@ class Life:
     """The time of `timing_from_step`; `NEVER` until that step is reported."""
     reached: list[Reached] = field(default_factory=list)
     """Its position at each reported step that may still be merged."""
+    counted_step_by_fragment: dict[int, int] = field(default_factory=dict)
+    """Its last step that is in each fragment of the model."""
+    done_step: int = 0
+    """The step up to which its leases are done, or were returned."""
+    setback_step: int = 0
+    """The step of its latest setback (`setbacks.py`)."""
     checksums: dict[int, str] = field(default_factory=dict)
     """Checksums of its main input, by the first batch that each covers (`batch_check.py`)."""
     input_checksums: dict[int, tuple[str, ...]] = field(default_factory=dict)
@@ -104,6 +110,8 @@ class TrustedSite:
     """The samples in one of its steps, according to its latest plan."""
     seat: int = 0
     """The number of its seat. No two sites that are present have the same seat."""
+    setbacks: int = 0
+    """How often it has lost unmerged work (`setbacks.py`)."""
     is_too_late: bool = False
     """Whether it first joined after the run's end, and so has never had a seat."""
     has_loop_ended: bool = False
@@ -294,8 +302,22 @@ class WorkloadState(_WithView):
 
     def forget(self, member: MemberView) -> None:
         """Remove a life that is over, and free its data."""
+        self.set_back(member, member.step)
         self.leases.give_back(member.incarnation)
         self.unmerged_work -= self.lives.pop(member.name).unmerged_work
+
+    def set_back(self, member: MemberView, step: int) -> None:
+        """Note that a site's unmerged samples up to `step` are to be trained again."""
+        life, site = self.life_of(member), self.sites.get(member.name)
+        if site is None:  # a guest's work doesn't count
+            return
+        if any(lease.is_begun for lease in self.leases.held_by(member.incarnation)):
+            repeats = self.seats.numbered(site.seat).repeats_by_fragment
+            for fragment, counted_step in life.counted_step_by_fragment.items():
+                work = max(0, counted_step - life.done_step) * self.step_work_of(member)
+                repeats[fragment] = repeats.get(fragment, 0.0) + work
+        site.setbacks += 1
+        life.reached, life.done_step, life.setback_step = [], step, step
 
     def reset_after_restart(self) -> None:
         """Drop what is out of date when the syncer has restarted."""

@@ -49,6 +49,7 @@ from atoll.core.workload import (
     progress,
     records,
     reserves,
+    setbacks,
     share_weights,
     shares,
     verdict,
@@ -99,13 +100,16 @@ class JobWorkload:
             learning_rate.update(self.state, self.settings, self.run, out)
 
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
+        setbacks.check(self.state, self.settings, self.run, member, out)
         reserves.refill(self.state, self.settings, self.run, member, out)
 
     def finish_data(self, member: MemberView, count_unsaved: bool, out: Recorder) -> None:
         reserves.end_leases(self.state, member, count_unsaved, out)
 
     def free_data(self, member: MemberView) -> None:
-        self.state.leases.give_back(member.incarnation)
+        book = self.state.leases
+        for _ in book.reserve_of(member.incarnation):  # the work on the others may yet be merged
+            book.take_back(member.incarnation)
 
     # ------------------------------------------------------------ what does its work count?
 

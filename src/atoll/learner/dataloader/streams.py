@@ -75,7 +75,8 @@ class StreamSeat:
 
     def progress(self, run: RunProgress, num_steps: int) -> SeatProgress:
         """The position, for the syncer."""
-        return SeatProgress(self._seat_number, run.life, self.position, self.position, num_steps)
+        position = self.position
+        return SeatProgress(self._seat_number, run.setbacks, position, position, num_steps)
 
     @property
     def num_skipped(self) -> int:

@@ -1,0 +1,58 @@
+"""Has samples trained again if a site has lost the work on them.
+
+Such a *setback* happens when a site's life ends, and when a living site's steps don't reach the
+model: they came too late after a cut link, or merging was paused for another site's non-IID data.
+Either way, the site continues where its seat's merged work ends:
+
+    it reads          the setback                       its samples count once, because
+    leases            returns those that aren't done    of `Seat.repeats_by_fragment`
+    up to a position  moves it back to that position    a fragment only counts later positions
+
+The model's fragments are merged at different times, so some have the steps that are trained again.
+A stream can't go back while its site runs. If its loop ends with too much missing, the seat's next
+loop begins at the gap (`Seat.gap_position`).
+"""
+
+from __future__ import annotations
+
+from atoll.core.method.interface import Fields, MemberView, Recorder
+from atoll.core.reasons import Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.workload import shares
+from atoll.core.workload.state import WorkloadState
+
+
+def check(
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    member: MemberView,
+    out: Recorder,
+) -> None:
+    """Log a setback if a fragment has dropped a site's steps as too old, or in a pause.
+
+    Smaller losses are no setback, because some recipes drop a few steps in every round.
+    """
+    life, report = state.life_of(member), member.report
+    can_go_back = report.lease or (life.reached and state.plan_of(member).job.data.can_go_back)
+    # `origins` has, for each fragment, the step up to which the site's work is merged or dropped.
+    nums_lost = (
+        origin - max(life.setback_step, life.counted_step_by_fragment.get(fragment, 0))
+        for fragment, origin in enumerate(report.origins)
+    )
+    num_lost = max(nums_lost, default=0)
+    if not can_go_back or num_lost <= 0:
+        return
+    is_paused = state.is_merging_paused and shares.absent_sites(state, settings, run)
+    if is_paused or num_lost > settings.age_limit_steps(state.view.needed_steps):
+        fields = {"learner": member.name, "step": str(report.step), "lease": str(report.lease)}
+        why = f"{num_lost} steps of {member.name} aren't in the model, and are trained again"
+        out.record("setback", fields, Reason("setback", why), wait=False)
+        out.notify([member.name])
+
+
+def apply(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `setback` record. At `step`, the site was reading `lease`, which it keeps."""
+    if member := state.view.roster.members.get(fields["learner"]):
+        state.set_back(member, int(fields["step"]))
+        state.leases.give_back(member.incarnation, before=int(fields["lease"]))
