@@ -54,6 +54,8 @@ class Oracle:
         self._is_healed = self._was_quit_known = False
         self._useful_s = 0.0
         self._num_loops = 0
+        self._num_undealt = 0
+        """The batches that loops with a placeholder had prefetched before they joined."""
         self._began: set[int] = set()
         self._leaders: set[int] = set()
         """The sites whose first loop is still running or has ended, and knows the run's end."""
@@ -91,6 +93,7 @@ class Oracle:
     def loop_began(self, site: int) -> None:
         case, now_s = self._case, self._clock.now_s
         self._num_loops += 1
+        self._num_undealt += self._machines[site].num_prefetched * (case.way == "marked")
         self._before_last_loop = sum(len(samples) for _, samples, _ in self._steps.values())
         # A sliced loop that is late, or has smaller batches, skips some. So its end says nothing.
         is_smaller = any(
@@ -248,6 +251,7 @@ class Oracle:
         case, step = self._case, 48
         if code == COMPLETE:
             dues, wanted = self._due(), self._share_wanted()
+            excused = (case.M + self._num_undealt) * step
             if wanted < 1 and case.way not in LOOPS:  # trainers stop by the progress of the run
                 amounts = amounts | {-2: sum(amounts.values())}
                 stopped = {self._machines[site].dataset for site in self._ended}
@@ -255,7 +259,7 @@ class Oracle:
                 dues = {-2: wanted * sum(dues.values())} | {key: dues[key] for key in others}
                 wanted = 1.0
             for dataset, due in dues.items():
-                if amounts[dataset] + case.M * step < ENOUGH * due * wanted:
+                if amounts[dataset] + excused < (ENOUGH * wanted - self._overlap) * due:
                     share = amounts[dataset] / due
                     raise Broken(f"1: exit 0 with {share:.0%} of dataset {dataset}")
         elif code == SUSPENDED:
@@ -280,10 +284,21 @@ class Oracle:
         else:
             raise Broken(f"exit {code}")
 
+    @property
+    def _overlap(self) -> float:
+        """The share of the samples that slices may miss. Sorted batches of different sizes have no
+        common order, so their slices are independent.
+        """
+        case, sizes = self._case, {each.batch_size for each in self._machines}
+        has_no_common_order = case.way == "sliced" and case.sorts_batches and len(sizes) > 1
+        return (1 - 1 / case.M) ** case.M if has_no_common_order else 0.0
+
     def _share_wanted(self) -> float:
         """Less than the config if scripts have stopped early, and no seat is missing."""
         case = self._case
-        if len({site % case.M for site in self._ended | self._saw_end}) < case.M:
+        looks_whole = not case.is_countable and len(self._ends) == 1  # nothing says otherwise
+        is_seat_missing = len({site % case.M for site in self._ended | self._saw_end}) < case.M
+        if is_seat_missing and not looks_whole:
             return 1.0
         return 1.0 if case.is_countable and 1.0 in self._ends else min(self._ends, default=1.0)
 
@@ -355,5 +370,5 @@ class Oracle:
             slack += ahead
         if case.way in LEASED:  # other samples stand in for the reserves that stay unread
             slack += (1 - ENOUGH) * due
-        if repeated > slack:
+        if repeated > slack + self._overlap * due:
             raise Broken(f"2: {repeated / due:.0%} of the samples are trained twice")

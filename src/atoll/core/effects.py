@@ -82,7 +82,7 @@ class Credit:
     """All of the loop's steps up to this pseudo-gradient, in whole batches. Four steps on half of
     each batch make 2."""
     repeats: float = 0.0
-    """With leases: the work that was left out of `work`, because of `Seat.repeats_by_fragment`."""
+    """With leases: the work that `LeaseBook.deduct_repeats` has taken out of `work`."""
 
 
 @dataclass(frozen=True, slots=True)

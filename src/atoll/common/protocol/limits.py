@@ -64,7 +64,8 @@ _COUNTS = (
     "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
     "done_step batch_size num_batches num_rows replicas steps_done least_rows seat "
     "settled skipped tokens_before num_samples first_step_samples window setbacks leased_samples "
-    "added_at num_sites rounds steps_before signs_of_life position drawn period num_loaders"
+    "added_at num_sites rounds steps_before signs_of_life position drawn period num_loaders "
+    "steps_left"
 )
 """The names of the fields that hold a non-negative integer."""
 _LIMITS: dict[str, Limit] = {

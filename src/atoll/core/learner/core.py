@@ -290,6 +290,15 @@ class LearnerCore:
             reported.remove(event.code)
             self._out.note("mended", f"resolved: {text}")
 
+    def _stop_at_expected_end(self) -> None:
+        """Without a syncer, nobody else can stop the loop. The syncer's next message lifts this."""
+        state, run = self.state, self.state.run
+        last_step = state.loop.step + state.loop.steps_ahead
+        is_trained = 0 < run.steps_left <= last_step - run.done_step
+        if is_trained and not (state.linked or run.must_stop):
+            state.run = run._replace(must_stop=True)
+            self._out.note("finishing", "this site's part may be trained: waiting for the syncer")
+
     def _on_boundary(self, event: ev.StepBoundary) -> None:
         """The loop is between two steps: record its counters and the orders it carried out."""
         state, previous = self.state, self.state.loop
@@ -317,6 +326,7 @@ class LearnerCore:
             or wants_other_data_reserve
         )
         state.loop = event
+        self._stop_at_expected_end()
         self._fragments.carried_out(event, stepped)
         # A learner without a life only reports to ask for one, and once per heartbeat is enough.
         self._reporter.is_due = bool(state.incarnation) and has_changed

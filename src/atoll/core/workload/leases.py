@@ -103,6 +103,9 @@ class LeaseBook:
     """The number that the next lease gets."""
     repeated_samples: int = 0
     """The samples in blocks that were returned after a site had begun them."""
+    repeats_by_fragment: dict[int, float] = field(default_factory=dict)
+    """The work that each fragment of the model has counted for such blocks. So that their samples
+    count once, its next merges earn this much less (`setbacks.py`)."""
 
     def is_for(self, plan: Plan | None) -> bool:
         """Whether a site with this plan can read these leases. A `Plan` has the site's training
@@ -242,6 +245,13 @@ class LeaseBook:
             if lease.is_begun:
                 self.repeated_samples += len(self.positions_of(lease.blocks))
         self.returned.sort()
+
+    def deduct_repeats(self, fragment: int, work: float) -> float:
+        """Set as much of this work as possible against a fragment's repeats, and return that."""
+        deducted = min(work, self.repeats_by_fragment.get(fragment, 0.0))
+        if deducted:
+            self.repeats_by_fragment[fragment] -= deducted
+        return deducted
 
     def _hold(self, life: int, lease: Lease) -> Lease:
         """Enter a new lease in the book."""

@@ -41,6 +41,7 @@ from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.workload import arrivals, reslicing, slices
 from atoll.core.workload.loop_lengths import (
     final_loop_ends,
+    have_stopped_early,
     is_length_as_planned,
     sliced_end_position,
     whole_loops,
@@ -180,6 +181,9 @@ def seats_to_move_to(
     a loop that takes turns or has its own data keeps the seat in which it began.
     """
     can_move = kind_of(state, run) == "sliced" or state.has_leases_for(member)
+    # A stream can't go back, so it reads on instead. After an early stop, others may train that.
+    if state.plan_of(member).job.data.is_loop_stream and have_stopped_early(state):
+        return []
     return _free_seats(state, settings, run, member) if can_move else []
 
 

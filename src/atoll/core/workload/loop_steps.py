@@ -72,9 +72,7 @@ def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient)
     life = state.life_of(member)
     num_steps = max(0, min(merged.steps, merged.at_step - life.setback_step))
     if not life.reached:  # it reads leases, or hasn't reported yet
-        work = num_steps * step_work * life.batch_slice.size
-        repeats = state.seats.numbered(seat_number).repeats_by_fragment.get(merged.fragment, 0.0)
-        return Credit(seat_number, work=max(0.0, work - repeats), repeats=min(work, repeats))
+        return Credit(seat_number, work=num_steps * step_work * life.batch_slice.size)
     first = _reached_at(life, merged.at_step - num_steps)
     last = _reached_at(life, merged.at_step)
     # A restarted site repeats steps that only some fragments have. They count once for each.

@@ -29,8 +29,11 @@ def credit(state: WorkloadState, run: RunSettings, term: MergeTerm, num_tokens: 
     """The work that a trusted site's term earns, and for which seat."""
     member = state.view.roster.members[term.learner]
     credit_for_steps = loop_steps.credit_for(state, member, term.pseudo_gradient)
-    work = credit_for_steps.work if run.unit == "steps" else num_tokens
-    return replace(credit_for_steps, work=term.counts * work)
+    work = term.counts * (credit_for_steps.work if run.unit == "steps" else num_tokens)
+    if run.unit == "steps" and state.has_leases_for(member):
+        repeats = state.leases.deduct_repeats(term.pseudo_gradient.fragment, work)
+        return replace(credit_for_steps, work=work - repeats, repeats=repeats)
+    return replace(credit_for_steps, work=work)
 
 
 def add_to_totals(
@@ -51,6 +54,8 @@ def add_to_totals(
     for term in merge.terms:
         _update_life(state, merge.fragment, term, is_recovered)
         _add_term(state, run, merge.fragment, term)
+        if is_recovered and term.credit:  # otherwise `credit` has done this
+            state.leases.deduct_repeats(merge.fragment, term.credit.repeats)
     if merge.is_rollback:  # every site has to rejoin
         for member in state.view.roster.members.values():
             if member.state != LEFT:
@@ -89,8 +94,6 @@ def _add_term(state: WorkloadState, run: RunSettings, fragment: int, term: Merge
         seat.merged_work += earned.work * model_fraction
         if term.counts and earned.position > seat.position_by_fragment.get(fragment, 0):
             seat.position_by_fragment[fragment] = earned.position
-        if repeats := seat.repeats_by_fragment.get(fragment):
-            seat.repeats_by_fragment[fragment] = max(0.0, repeats - earned.repeats)
 
 
 def _update_life(state: WorkloadState, fragment: int, term: MergeTerm, is_recovered: bool) -> None:

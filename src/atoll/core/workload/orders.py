@@ -49,6 +49,7 @@ def progress_for(
         step_share=progress.step_share(state, run, member),
         # Whether to train, and at which learning rate.
         must_stop=progress.must_stop(state, member),
+        steps_left=progress.steps_left(state, settings, run, member),
         scaling=learning_rate.of_member(state, settings, run, member),
         # Its data, if it trains on a slice of every batch.
         part=state.life_of(member).batch_slice,

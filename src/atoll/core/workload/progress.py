@@ -35,9 +35,9 @@ import math
 from collections.abc import Sequence
 
 from atoll.core.method.interface import MemberView
-from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, INITIAL, TRAINING
-from atoll.core.workload import late_data, ledger, loop_orders
+from atoll.core.workload import late_data, ledger, loop_orders, loops
 from atoll.core.workload.amounts import Count
 from atoll.core.workload.state import WorkloadState
 
@@ -100,6 +100,31 @@ def must_stop(state: WorkloadState, member: MemberView) -> bool:
     if state.view.phase in (INITIAL, TRAINING):
         return state.is_trained or member.name in state.resting
     return state.view.phase == FINISHING
+
+
+def steps_left(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
+) -> int:
+    """How many more steps a site will take if all keep their speeds; 0 if that is unknown."""
+    site = state.sites.get(member.name)
+    if site is None or not member.step_s or state.seat_of(member).runs_to_own_end:
+        return 0
+    if state.length.loops_end_the_run(run):
+        work_left, sharing = loops.seat_work_left(state, settings, run, site.seat), [member]
+    else:
+        count = ledger.count(state, settings, run)
+        own = (dataset for dataset in count.datasets if site.seat in dataset.seats)
+        amounts = next(own, count.whole)
+        work_left = amounts.due - amounts.trained
+        sharing = [
+            each
+            for each in state.view.trusted()
+            if each.step_s and (not amounts.seats or state.sites[each.name].seat in amounts.seats)
+        ]
+    work_per_s = math.fsum(length_per_step(state, run, each) / each.step_s for each in sharing)
+    if not (work_per_s and state.due_work and work_left < math.inf):
+        return 0
+    return max(1, math.ceil(min(LARGEST_BUDGET, work_left / work_per_s / member.step_s)))
 
 
 def fraction_of_run(amount: float, count: Count, state: WorkloadState, run: RunSettings) -> float:

@@ -66,9 +66,6 @@ class Seat:
 
     position_by_fragment: dict[int, int] = field(default_factory=dict)
     """The position up to which its steps are merged into each model fragment."""
-    repeats_by_fragment: dict[int, float] = field(default_factory=dict)
-    """The work that each fragment has counted for leases that were then handed out again. So that
-    those samples count once, the seat's next merges earn this much less (`setbacks.py`)."""
 
     gap_position: int | None = None
     """Where its loop's stream first went on although work was lost; None if it never has."""

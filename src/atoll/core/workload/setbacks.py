@@ -5,7 +5,7 @@ model: they came too late after a cut link, or merging was paused for another si
 Either way, the site continues where its seat's merged work ends:
 
     it reads          the setback                       its samples count once, because
-    leases            returns those that aren't done    of `Seat.repeats_by_fragment`
+    leases            returns those that aren't done    of `LeaseBook.repeats_by_fragment`
     up to a position  moves it back to that position    a fragment only counts later positions
 
 The model's fragments are merged at different times, so some have the steps that are trained again.

@@ -312,7 +312,7 @@ class WorkloadState(_WithView):
         if site is None:  # a guest's work doesn't count
             return
         if any(lease.is_begun for lease in self.leases.held_by(member.incarnation)):
-            repeats = self.seats.numbered(site.seat).repeats_by_fragment
+            repeats = self.leases.repeats_by_fragment
             for fragment, counted_step in life.counted_step_by_fragment.items():
                 work = max(0, counted_step - life.done_step) * self.step_work_of(member)
                 repeats[fragment] = repeats.get(fragment, 0.0) + work
