@@ -51,7 +51,7 @@ class Oracle:
         self._in_outage: set[Step] = set()
         """The steps that an outage has kept from being merged in time."""
         self._faults: list[Fault] = []
-        self._is_healed = self._was_quit_known = False
+        self._num_heals, self._was_quit_known = 0, False
         self._useful_s = 0.0
         self._num_loops = 0
         self._num_undealt = 0
@@ -87,7 +87,8 @@ class Oracle:
             self._clock.after(MAX_AWAY_S, lambda: self._lose_leader(fault.site))
 
     def healed(self) -> None:
-        self._is_healed, self._useful_s = True, self._clock.now_s
+        self._num_heals += 1
+        self._useful_s = self._clock.now_s
         self._was_quit_known = 1.0 in self._ends
 
     def loop_began(self, site: int) -> None:
@@ -224,9 +225,9 @@ class Oracle:
             if code != ERROR:
                 raise Broken(f"a faulty script isn't stopped: exit {code}")
             return
-        if case.bug == "always_crashes" and not self._is_healed and code in (ERROR, COMPLETE):
+        if case.bug == "always_crashes" and not self._num_heals and code in (ERROR, COMPLETE):
             code = COMPLETE  # its restarts must then have added up to the whole length
-        elif case.bug and not self._is_healed and code != SUSPENDED:
+        elif case.bug and not self._num_heals and code != SUSPENDED:
             raise Broken(f"a script that {case.bug} ends with exit {code}")
         has_hung = case.bug == "hangs" or self._has("pause", longer_than_s=MAX_HELD_S / 2)
         if self._stopped and not has_hung:
@@ -267,7 +268,9 @@ class Oracle:
                 raise Broken("a script's last lines have run, although the run is suspended")
             # A script that has quit looks like early stopping, until another runs to its end.
             has_new_cause = self._has_quit and not self._was_quit_known and 1.0 in self._ends
-            if self._is_healed and not has_new_cause:
+            # A stream only goes back to its lost work once its loop has ended.
+            has_gap = case.loader == "stream" and self._has_lost_work_in_outage()
+            if self._num_heals > has_gap and not has_new_cause:
                 raise Broken("5: repeating the command doesn't complete the run")
             if not self._may_be_suspended():
                 raise Broken("4: suspended, although every site has come in time")
@@ -352,7 +355,7 @@ class Oracle:
     def _check_excess(self, amounts: dict[int, float], repeated: float, unheard: float) -> None:
         """Promises 2 and 3."""
         case, due = self._case, sum(self._due().values())
-        num_lost = max(0, self._num_loops - case.M) + len(self._faults) + self._is_healed * case.M
+        num_lost = max(0, self._num_loops - case.M) + len(self._faults) + self._num_heals * case.M
         slack: float = self._first_samples() + 48 * (case.M + num_lost * UNMERGED_STEPS)
         if case.way == "rl_loop":  # every site runs all of it
             slack += (case.M - 1) * due

@@ -96,7 +96,7 @@ def _replace_life(state: WorkloadState, name: str, old: MemberView | None, field
 
 def _end_absence(state: WorkloadState, name: str, is_new_site: bool) -> None:
     """A known site is no longer missing. A new one replaces the site missing longest, if it can."""
-    if not is_new_site:
+    if not is_new_site or name in state.missing:  # a site may have failed before its first join
         state.missing.pop(name, None)
         return
     replaceable = (other for other in state.missing if absences.may_replace(state, name, other))

@@ -41,7 +41,6 @@ from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.workload import arrivals, reslicing, slices
 from atoll.core.workload.loop_lengths import (
     final_loop_ends,
-    have_stopped_early,
     is_length_as_planned,
     sliced_end_position,
     whole_loops,
@@ -180,11 +179,13 @@ def seats_to_move_to(
     """The free seats that a running loop can take over. Only slices and leases can follow a move:
     a loop that takes turns or has its own data keeps the seat in which it began.
     """
-    can_move = kind_of(state, run) == "sliced" or state.has_leases_for(member)
-    # A stream can't go back, so it reads on instead. After an early stop, others may train that.
-    if state.plan_of(member).job.data.is_loop_stream and have_stopped_early(state):
+    if kind_of(state, run) != "sliced" and not state.has_leases_for(member):
         return []
-    return _free_seats(state, settings, run, member) if can_move else []
+    free = _free_seats(state, settings, run, member)
+    if not state.plan_of(member).job.data.is_loop_stream:
+        return free
+    reached = slices.position_of(state, state.sites[member.name].seat)  # a stream can't go back
+    return [number for number in free if slices.position_of(state, number) >= reached]
 
 
 def _free_seats(

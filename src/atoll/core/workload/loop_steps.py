@@ -126,6 +126,8 @@ def end_of(
 
     # The seat's work in all, including that of its earlier loops.
     work = seat.work_before_loop + own_steps * step_work
+    if seat.gap_position is not None and kind_of(state, run) == "own":  # with the work it has lost
+        work = max(work, slices.position_of(state, site.seat))
     if own_steps < full_steps:  # it may have resumed, and repeated some steps
         work = min(work, planned_work(state, seat))
 
