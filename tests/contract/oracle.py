@@ -344,9 +344,18 @@ class Oracle:
         if status["share_trained"] > useful + slack and not is_grown:
             raise Broken(f"7: {status['share_trained']:.0%} is shown, but {useful:.0%} is merged")
         distinct = sum(min(each, due[key]) for key, each in self._useful(amounts).items())
-        distinct /= sum(due.values())
+        distinct = (distinct - self._lost_samples()) / sum(due.values())
         if status["share_trained"] < distinct - slack and case.way != "non_iid":
             raise Broken(f"7: only {status['share_trained']:.0%} is shown of {distinct:.0%}")
+
+    def _num_lost(self) -> int:
+        """How often a site may have lost its unmerged work."""
+        case = self._case
+        return max(0, self._num_loops - case.M) + len(self._faults) + self._num_heals * case.M
+
+    def _lost_samples(self) -> int:
+        """The samples that were only in some fragments then, and are trained again."""
+        return 48 * UNMERGED_STEPS * self._num_lost()
 
     def _first_samples(self) -> int:
         """An unedited loop's first batches are drawn before it joins, or stay whole."""
@@ -355,8 +364,7 @@ class Oracle:
     def _check_excess(self, amounts: dict[int, float], repeated: float, unheard: float) -> None:
         """Promises 2 and 3."""
         case, due = self._case, sum(self._due().values())
-        num_lost = max(0, self._num_loops - case.M) + len(self._faults) + self._num_heals * case.M
-        slack: float = self._first_samples() + 48 * (case.M + num_lost * UNMERGED_STEPS)
+        slack: float = self._first_samples() + 48 * case.M + self._lost_samples()
         if case.way == "rl_loop":  # every site runs all of it
             slack += (case.M - 1) * due
         begins_again = case.way in LOOPS and self._has_begun_again and not case.is_countable
@@ -365,7 +373,7 @@ class Oracle:
         ahead = 48 * case.M + min(unheard, UNHEARD_SHARE * due)
         if case.way in ("own", "non_iid"):
             ahead += 48 * H * (case.M - 1)  # a round at each faster site
-        if case.way == "non_iid" and (num_lost or any(m.comes_s > 5 for m in case.machines)):
+        if case.way == "non_iid" and (self._num_lost() or any(m.comes_s > 5 for m in case.machines)):
             ahead += self._before_last_loop  # late data makes up for what was trained without it
         if sum(amounts.values()) > due + slack + ahead:
             raise Broken(f"3: the run is {sum(amounts.values()) / due:.0%} of its config")

@@ -475,7 +475,8 @@ class Site(LearnerNode):
             self._after(0.0, self._end_loop)
 
     def _begin_step(self) -> None:
-        if self.stalled_until_s < FOR_EVER_S:
+        has_data = not (self.loader and self.loader.is_exhausted)
+        if self.stalled_until_s < FOR_EVER_S and has_data:
             self._after(
                 max(self._draw_step_s(), self.stalled_until_s - self.world.clock.now_s),
                 self._finish_step,

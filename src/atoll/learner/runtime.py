@@ -80,6 +80,7 @@ OTHER_SIZE = (
 NO_LEASES = (
     "%s has trained all samples that it was given, and waits for the syncer to give it more: %s"
 )
+OTHER_DATA = "the run has begun to hand out another dataset meanwhile: restart this site's command"
 log = logging.getLogger("atoll.learner")
 
 
@@ -236,12 +237,14 @@ class LearnerRuntime(LearnerFacts):
             if channel.trouble and self._has_driver and not has_said_why:
                 log.warning(NO_LEASES, self.name, channel.trouble)
                 has_said_why = True
-            must_stop = channel.progress.must_stop or channel.progress.is_over
-            return must_stop or not (
-                self._processes.lacks_leases(report) and self.should_continue()
-            )
+            run = channel.progress
+            if run.must_stop or run.is_over or not run.lease_items:
+                return True
+            return not (self._processes.lacks_leases(report) and self.should_continue())
 
         self._processes.idle_until(report, is_wait_over)
+        if not channel.progress.lease_items:
+            raise LearnerOverError(OTHER_DATA, retryable=True)
         if self._counters.last_step_at_s:  # don't count the wait as part of a step
             self._counters.last_step_at_s += time.monotonic() - began_s
 

@@ -183,7 +183,9 @@ def _decisions_for(
         positions = [slices.position_of(state, seat) for seat in state.seats.taken]
         fields["furthest_row"] = str(max(positions, default=0))
     if plan is not None and plan.assignment.reading == "leased":
-        fields |= _lease_fields(state, settings, run, plan, situation.others.values())
+        resting = (each for each in state.view.trusted() if each.name in {*state.resting} - {name})
+        others = [*situation.others.values(), *map(state.plan_of, resting)]
+        fields |= _lease_fields(state, settings, run, plan, others)
     return fields
 
 

@@ -229,11 +229,10 @@ class LeaseBook:
                 free.update(lease.blocks)
         self.returned = sorted(free.difference(blocks))
 
-    def take_back(self, life: int) -> Lease:
-        """Return the blocks of the lease that a life would read last."""
-        lease = self.by_life[life].pop()
+    def take_back(self, life: int, lease: Lease) -> None:
+        """Return the blocks of a lease that a life has in reserve."""
+        self.by_life[life].remove(lease)
         self.returned = sorted([*self.returned, *lease.blocks])
-        return lease
 
     def give_back(self, life: int, before: float = math.inf) -> None:
         """Return the blocks of a life's leases, or only of those numbered below `before`."""

@@ -82,6 +82,7 @@ def seat_new_loop(
         out,
         runs_to_own_end=runs_to_own_end,
         extends_start=extends_start,
+        is_from_gap=seat.end is not None and not is_sliced,
     )
 
 
@@ -158,12 +159,15 @@ def _record_seat(
     *,
     runs_to_own_end: bool,
     extends_start: bool = False,
+    is_from_gap: bool = False,
 ) -> None:
     """Log that a site's loop has seat `number`. `seat_records.py` applies the record at once.
 
     `work_before_loop` is how much of the seat's work was already done when the loop began.
     """
     fields = {"is_whole": "yes"} if runs_to_own_end else {}
+    if is_from_gap:
+        fields["from_gap"] = "yes"
     if extends_start:
         fields["on_time_s"] = str(state.view.now_s)
     old_seat_position = slices.position_of(state, state.sites[member.name].seat)

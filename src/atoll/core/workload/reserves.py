@@ -22,7 +22,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import MAX_ALONE_S, ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, FINISHING, LEFT
-from atoll.core.workload.leases import MOST_ASKED, fields_of
+from atoll.core.workload.leases import MOST_ASKED, Lease, fields_of
 from atoll.core.workload.progress import step_share
 from atoll.core.workload.state import WorkloadState
 
@@ -104,14 +104,23 @@ def _take_back(
     holders = [each for each in state.view.roster.members.values() if each.incarnation in surplus]
     for holder in sorted(holders, key=lambda each: -surplus[each.incarnation]):
         life = holder.incarnation
-        is_reading = holder.state not in (AWAY, LEFT) and not holder.report.leaving
-        num_kept = min(holder.report.ahead, MOST_ASKED) if is_reading else 0
-        for _ in book.reserve_of(life)[num_kept:]:
+        for lease in _spare_leases(holder, book.reserve_of(life)):
             if min(num_blocks, surplus[life]) <= 0:
                 break
-            num_freed = book.take_back(life).num_blocks
-            num_blocks, surplus[life] = num_blocks - num_freed, surplus[life] - num_freed
+            book.take_back(life, lease)
+            num_blocks -= lease.num_blocks
+            surplus[life] -= lease.num_blocks
             out.notify([holder.name])
+
+
+def _spare_leases(holder: MemberView, reserve: list[Lease]) -> list[Lease]:
+    """The leases that a site can do without, beginning with the one to take first."""
+    report = holder.report
+    if holder.state in (AWAY, LEFT) or report.leaving:
+        return reserve[::-1]
+    if report.busy:  # it reads none now, and gets later ones instead
+        return reserve
+    return reserve[min(report.ahead, MOST_ASKED) :][::-1]
 
 
 def _grant(state: WorkloadState, member: MemberView, out: Recorder) -> None:

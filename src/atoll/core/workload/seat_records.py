@@ -124,6 +124,7 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
         seat        the number of the loop's seat from now on
         left_at     the position, in samples, that its old seat has reached
         is_whole    a flag: the loop is left to run to its own end
+        from_gap    a flag: it begins at `Seat.gap_position`, if there is one
         began_at    the work that the seat had done before this loop; above 0 after a restart
         on_time_s   the time of the record, if the site counts as having begun with the run
     """
@@ -136,7 +137,8 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
         site.seat = number
         state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
     seat = state.seats.taken[number]
-    seat.go_back_to_gap()
+    if "from_gap" in fields:
+        seat.go_back_to_gap()
     seat.runs_to_own_end = "is_whole" in fields
     seat.work_before_loop = float(fields["began_at"])
     is_restarted = seat.work_before_loop > 0

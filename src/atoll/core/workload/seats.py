@@ -89,13 +89,12 @@ class Seat:
 
     def note_gap(self, num_fragments: int) -> None:
         """Note that the seat's site goes on beyond its merged work, if it can't go back."""
-        reads_whole_stream = self.plan.assignment.reading != "sliced"
-        if self.plan.job.data.is_loop_stream and reads_whole_stream and self.gap_position is None:
+        if self.plan.job.data.is_loop_stream and self.gap_position is None:
             self.gap_position = self.resume_position(num_fragments)
 
     def go_back_to_gap(self) -> None:
         """Let a new loop train what the ended one has left out."""
-        if self.end is not None and self.gap_position is not None:
+        if self.gap_position is not None:
             self.position_by_fragment = dict.fromkeys(self.position_by_fragment, self.gap_position)
             self.gap_position = None
 

@@ -107,9 +107,9 @@ class JobWorkload:
         reserves.end_leases(self.state, member, count_unsaved, out)
 
     def free_data(self, member: MemberView) -> None:
-        book = self.state.leases
-        for _ in book.reserve_of(member.incarnation):  # the work on the others may yet be merged
-            book.take_back(member.incarnation)
+        book, life = self.state.leases, member.incarnation
+        for lease in book.reserve_of(life):  # the work on its other leases may yet be merged
+            book.take_back(life, lease)
 
     # ------------------------------------------------------------ what does its work count?
 
