@@ -63,7 +63,7 @@ class Oracle:
         self._ends: set[float] = set()
         """The shares of the config at which scripts have ended by themselves."""
         self._saw_end: set[int] = set()
-        self._has_begun_again = self._seems_run_out = False
+        self._has_begun_again = self._seems_run_out = self._has_whole_end = False
         self._stopped: list[str] = []
         self._errors: defaultdict[int, list[float]] = defaultdict(list)
         """For each site, the steps at which its script has raised an exception."""
@@ -122,6 +122,9 @@ class Oracle:
         self._ended.add(site)
         if share < 1 or not is_cut_off:  # the run may be over before it can hear of this
             self._ends.add(share)
+            # A stream that has skipped to its end hasn't shown that the script gets that far.
+            is_whole = num_steps + 1 >= self._case.loop_steps(self._machines[site])
+            self._has_whole_end |= share == 1 and (is_whole or self._case.loader != "stream")
         # Stopping early after exactly the config's steps looks like a trainer that has run out.
         self._seems_run_out |= num_steps == self._case.steps_of(self._machines[site])
 
@@ -303,7 +306,7 @@ class Oracle:
         is_seat_missing = len({site % case.M for site in self._ended | self._saw_end}) < case.M
         if is_seat_missing and not looks_whole:
             return 1.0
-        return 1.0 if case.is_countable and 1.0 in self._ends else min(self._ends, default=1.0)
+        return 1.0 if case.is_countable and self._has_whole_end else min(self._ends, default=1.0)
 
     def _may_be_suspended(self) -> bool:
         case = self._case
@@ -373,7 +376,9 @@ class Oracle:
         ahead = 48 * case.M + min(unheard, UNHEARD_SHARE * due)
         if case.way in ("own", "non_iid"):
             ahead += 48 * H * (case.M - 1)  # a round at each faster site
-        if case.way == "non_iid" and (self._num_lost() or any(m.comes_s > 5 for m in case.machines)):
+        if case.way == "non_iid" and (
+            self._num_lost() or any(m.comes_s > 5 for m in case.machines)
+        ):
             ahead += self._before_last_loop  # late data makes up for what was trained without it
         if sum(amounts.values()) > due + slack + ahead:
             raise Broken(f"3: the run is {sum(amounts.values()) / due:.0%} of its config")

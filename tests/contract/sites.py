@@ -490,10 +490,9 @@ class Site(LearnerNode):
             self._after(1.0, self._end_loop)
             return
         share = self.machine.quits_at or case.stops_at or 1.0
-        is_cut_off = self.world.syncer.alive and not self._reaches_the_syncer
         if self.loader and self.loader.is_exhausted:  # before it got to the step at which it quits
             share = 1.0
-            is_cut_off |= 0 < state.run.steps_left <= 2  # the run stops it just then
+        is_cut_off = self.world.syncer.alive and not self._reaches_the_syncer
         self.world.oracle.loop_ended(self.number, share, self.step, is_cut_off)
         self._report(PartDone(self.step, case.waits_for_model or case.way not in LOOPS))
         self._leave_with(0, 25.0 + 2 * state.run.sync_interval * self.step_s, is_done=True)

@@ -19,17 +19,14 @@ ONCE_FAILED = (
 """Each has found a bug. They describe other jobs after a change to `cases.draw`."""
 FAILED_WITH_STREAMS = (648, 1215, 1461, 1812, 4028)
 SEEDS = (*ONCE_FAILED, *FAILED_WITH_STREAMS)
-STILL_FAILING = {
-    201695: "leases whose steps were dropped after a cut link count as read",
-    6004760: "steps that were in some fragments at a crash count again when they are repeated",
-}
-"""See "Known gaps" in docs/reference/outcomes.md."""
+WITH_MORE_TROUBLE = (
+    *(91000146, 95000052, 95000056, 95000124, 95000158, 95000295, 95000438, 95000894),
+    *(95001047, 95001210, 95001299, 95001538, 95001741, 95002434),
+)
 
 
-@pytest.mark.parametrize("seed", [*range(NUM_SEEDS - len(SEEDS)), *SEEDS])
-def test_job_keeps_the_contract(seed: int, request: pytest.FixtureRequest) -> None:
-    if seed in STILL_FAILING:
-        request.applymarker(pytest.mark.xfail(reason=STILL_FAILING[seed], strict=True))
+@pytest.mark.parametrize("seed", [*range(NUM_SEEDS - len(SEEDS)), *SEEDS, *WITH_MORE_TROUBLE])
+def test_job_keeps_the_contract(seed: int) -> None:
     played = play(seed, has_any_loader=seed not in ONCE_FAILED, has_more_trouble=seed not in SEEDS)
     assert not played.broken, played
 

@@ -173,7 +173,9 @@ class LearnerNode(LearnerProcess):
     def _lacks_leases(self) -> bool:
         """Whether the loop has to wait for more samples before its next step."""
         lease, num_wanted = self._current_lease_and_num_wanted()
-        return not self._must_stop and lacks_leases(self.core.state.run.leases, lease, num_wanted)
+        run = self.core.state.run
+        is_leased = run.lease_items > 0  # a guest reads in an order of its own
+        return is_leased and not self._must_stop and lacks_leases(run.leases, lease, num_wanted)
 
     def _draw_step_s(self) -> float:
         """Draw the duration of the next step."""

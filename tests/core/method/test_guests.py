@@ -213,7 +213,9 @@ def test_guest_cannot_use_up_the_shared_data(is_guest: bool) -> None:
     run = Run(replace(FAST, is_guest=is_guest), dataset_items=10**6, lease_items=40)
     run.world.run_for(200.0)
     one_share = 200 * learner_node.SAMPLES_PER_STEP
-    assert (run.state.workload.leases.first_new_block * 40 < 4 * one_share) == is_guest
+    book = run.state.workload.leases
+    num_read = book.first_new_block - sum(len(book.reserve_of(life)) for life in book.by_life)
+    assert (num_read * 40 < 4 * one_share) == is_guest
 
 
 @pytest.mark.slow

@@ -146,7 +146,10 @@ def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -
 @pytest.mark.parametrize("is_restarted", [True, False], ids=["restarted", "rejoined"])
 def test_site_with_its_own_data_continues_where_its_merged_work_ends(is_restarted: bool) -> None:
     def start(run: RunProgress) -> tuple[Process, Dealer, Iterator[list[int]]]:
-        loader, process = loader_of(batch_size=4, shuffle=True), Process(run, data_seed=run.setbacks)
+        loader, process = (
+            loader_of(batch_size=4, shuffle=True),
+            Process(run, data_seed=run.setbacks),
+        )
         dealer = process.dealer(job_of(loader))
         dealer.set_main_loader(loader)
         next(iter(loader))  # trainers peek

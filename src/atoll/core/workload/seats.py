@@ -122,7 +122,7 @@ class Seats:
 
     def numbered(self, number: int) -> Seat:
         """Seat `number`, or an empty seat if no site has had it yet."""
-        return self.taken.get(number, Seat())
+        return self.taken.get(number) or Seat()
 
     def vacate(self, name: str) -> None:
         """Free the seat of a site that is no longer expected."""
