@@ -24,6 +24,13 @@ CASES = {
     "a trainer, no syncer for 300 s from just before the end": replace(
         TRAINER, faults=(Fault("syncer", 0, 550, 300),)
     ),
+    "a trainer, a link is cut for 100 s": replace(TRAINER, faults=(Fault("cut", 0, 250, 100),)),
+    "a trainer's stream, no syncer for 300 s from just before the end": replace(
+        TRAINER, way="stream", counts_steps=True, faults=(Fault("syncer", 0, 550, 300),)
+    ),
+    "slices of sorted batches, whose size differs by site": replace(
+        SLICED, machines=(HERE, replace(HERE, batch_size=24)), sorts_batches=True
+    ),
     "slices, a link is cut for 100 s": replace(SLICED, faults=(Fault("cut", 0, 250, 100),)),
     "slices, a link is cut for 200 s": replace(SLICED, faults=(Fault("cut", 0, 250, 200),)),
     "slices, a site never comes": replace(SLICED, machines=(HERE, ABSENT)),

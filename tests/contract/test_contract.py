@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from contract.cases import MAX_HELD_S, Case, Fault, Machine
+from contract.cases import MAX_HELD_S, OWN_DATA, Case, Fault, Machine, Way
 from contract.oracle import COMPLETE, INCOMPLETE, SUSPENDED
 from contract.play import JobWorld, play, play_with
 
@@ -29,6 +31,41 @@ WITH_MORE_TROUBLE = (
 def test_job_keeps_the_contract(seed: int) -> None:
     played = play(seed, has_any_loader=seed not in ONCE_FAILED, has_more_trouble=seed not in SEEDS)
     assert not played.broken, played
+
+
+def two_sites(way: Way, *faults: Fault) -> JobWorld:
+    """A run of about 600 s, or twice that if the sites have their own data."""
+    machine = Machine(0, False, 0.1, 48, 48 * 240)
+    machines = machine, replace(machine, dataset=int(way in OWN_DATA))
+    case = Case(0, way, machines, 1, counts_steps=way == "stream", faults=faults)
+    return JobWorld(case, list("abcd"))
+
+
+@pytest.mark.parametrize(
+    ("way", "fault"),
+    [
+        ("trainer", Fault("cut", 0, 250, 100)),  # its late work is dropped
+        ("own", Fault("cut", 0, 250, 100)),
+        ("non_iid", Fault("preempt", 0, 250, 400)),  # the other's merges are paused
+        ("trainer", Fault("syncer", 0, 250, 110)),
+        ("stream", Fault("syncer", 0, 550, 300)),  # nobody tells the sites to stop
+    ],
+)
+def test_each_sample_is_merged_once_despite_an_outage(way: Way, fault: Fault) -> None:
+    world = two_sites(way, fault)
+    assert world.up() == COMPLETE
+    merged, repeated = world.oracle.shares_of_config()
+    assert 0.98 < merged - repeated < 1.02
+
+
+@pytest.mark.parametrize("way", ["trainer", "sliced"])
+def test_progress_never_goes_backwards_when_sites_are_killed(way: Way) -> None:
+    world = two_sites(way, *(Fault("kill", n % 2, 100 * n) for n in range(1, 5)))
+    shown: list[float] = []
+    for at_s in range(20, 600, 2):
+        world.clock.at(at_s, lambda: shown.append(world.status()["share_trained"]))
+    assert world.up() == COMPLETE
+    assert shown == sorted(shown) and shown[-1] > 0.8
 
 
 def test_restarted_loop_does_not_stand_in_for_a_site_with_other_data() -> None:

@@ -621,7 +621,7 @@ def test_data_of_a_learner_that_left_waits_for_its_last_merge(merged: bool) -> N
         assert "a" not in syncer.core.state.roster.members
     else:
         syncer.wait(121.0)
-    assert want(syncer, "b", 2) == [2, 1 if merged else 0]
+    assert want(syncer, "b", 2) == [2, 1 if merged else 3]
 
 
 def test_streams_are_leased_one_by_one() -> None:

@@ -86,7 +86,7 @@ def test_snapshot_and_log_lose_no_block_and_hold_none_twice(
         elif action == "e":
             book.give_back(life)
         elif action == "t" and book.held_by(life):
-            book.take_back(life)
+            book.take_back(life, book.held_by(life)[-1])
         elif book.held_by(life):
             blocks = book.held_by(life)[0].blocks
             done += blocks

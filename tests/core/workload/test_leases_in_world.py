@@ -143,13 +143,8 @@ def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
     assert len(leases_of(run)) > 20
     syncer = run.world.syncer
     syncer.snapshot = syncer.core.durable()
-    for (
-        life,
-        leases,
-    ) in syncer.snapshot.workload.leases.by_life.items():  # only grants are written at once
-        syncer.snapshot.workload.leases.by_life[life] = [
-            Lease(at.number, at.first_block, True) for at in leases
-        ]
+    for leases in syncer.snapshot.workload.leases.by_life.values():  # only grants are saved at once
+        leases[:] = [Lease(each.number, each.first_block, is_saved=True) for each in leases]
     syncer.kill()
     run.world.syncer.start()
     run.go(15.0)

@@ -15,7 +15,7 @@ STREAM = Job(Data(8, order="stream"), steps=1000)
 
 def at(position: int) -> Received:
     """What the first site reports in its first life."""
-    return Received(progress=SeatProgress(0, 1, position, position, position // 16))
+    return Received(progress=SeatProgress(0, 0, position, position, position // 16))
 
 
 def test_restarted_site_goes_on_from_its_merged_work_and_an_added_one_from_the_furthest() -> None:

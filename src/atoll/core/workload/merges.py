@@ -57,6 +57,7 @@ def add_to_totals(
         if is_recovered and term.credit:  # otherwise `credit` has done this
             state.leases.deduct_repeats(merge.fragment, term.credit.repeats)
     if merge.is_rollback:  # every site has to rejoin
+        state.shown_work = 0.0
         for member in state.view.roster.members.values():
             if member.state != LEFT:
                 why = "hasn't rejoined since the rollback"

@@ -24,9 +24,9 @@ part of it. The rest is the *pool*, which any site may train. `update` takes fou
 3. Turn that into a fraction of the run, which learning-rate schedules follow.
 4. Decide whether the run is trained, and which sites have to stop before that.
 
-Progress bars use `fraction_to_show` instead, which leaves out the steps that are under way. Both
-fractions include what an earlier run or a checkpoint has trained (`state.length.skipped`), so they
-continue where they were.
+Progress bars use `fraction_to_show` instead. It leaves out the steps that are under way, and stands
+still while lost work is made up for. Both fractions include what an earlier run or a checkpoint has
+trained (`state.length.skipped`), so they continue where they were.
 """
 
 from __future__ import annotations
@@ -68,6 +68,8 @@ def update(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -
 
     count = ledger.count(state, settings, run)  # reads `state.trained_work`
     state.fraction_trained = fraction_of_run(count.trained, count, state, run)
+    finished = max(count.merged, count.trained - _work_under_way(state, run))
+    state.shown_work = max(finished, state.shown_work if state.due_work == count.whole.due else 0)
     state.due_work = count.whole.due
 
     if state.length.loops_end_the_run(run):
@@ -141,8 +143,7 @@ def fraction_to_show(state: WorkloadState, run: RunSettings, count: Count) -> fl
         return run.share_skipped
     if state.view.outcome is not None:  # the run is over, so nothing more will be merged
         return min(1.0, (skipped + count.merged) / (skipped + length))
-    finished = max(count.merged, count.trained - _work_under_way(state, run))
-    return min(1.0, (skipped + finished) / (skipped + length))
+    return min(1.0, (skipped + max(count.merged, state.shown_work)) / (skipped + length))
 
 
 def _work_under_way(state: WorkloadState, run: RunSettings) -> float:

@@ -133,6 +133,7 @@ def _enter_phase(state: WorkloadState, fields: Fields) -> None:
     if old != INITIAL and new in (INITIAL, TRAINING):
         # The run goes on, for example after a suspension, so it is no longer paused or idle.
         state.merging_paused_since_s = state.idle_since_s = NEVER
+        state.shown_work = 0.0
 
 
 def _list_sites(state: WorkloadState, fields: Fields) -> None:

@@ -159,7 +159,7 @@ class Slicer:
         self._next_number = number
 
     def _has_to_move(self, run: RunProgress) -> bool:
-        """Whether the site has got another seat, or has lost its unmerged work and goes back to it."""
+        """Whether the site has got another seat, or goes back after a setback."""
         seat, setbacks = self._drawn_for
         return seat != run.seat or (setbacks != run.setbacks and self._job.data.can_go_back)
 

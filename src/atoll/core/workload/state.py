@@ -241,6 +241,8 @@ class WorkloadState(_WithView):
     """The merged work, plus `unmerged_work` if there are enough sites to merge it."""
     fraction_trained: float = 0.0
     """From 0 to 1. It includes what was trained before a resume, but no work beyond what is due."""
+    shown_work: float = 0.0
+    """The most work that has been finished at one time, merged or not. Only for progress bars."""
     due_work: float = 0.0
     """How much work the run has to do in all, as far as that is known (`ledger.py`)."""
     is_trained: bool = False
