@@ -354,7 +354,8 @@ class Oracle:
     def _num_lost(self) -> int:
         """How often a site may have lost its unmerged work."""
         case = self._case
-        return max(0, self._num_loops - case.M) + len(self._faults) + self._num_heals * case.M
+        num_stops = max(self._num_heals, case.bug == "hangs")  # of all sites at once
+        return max(0, self._num_loops - case.M) + len(self._faults) + num_stops * case.M
 
     def _lost_samples(self) -> int:
         """The samples that were only in some fragments then, and are trained again."""
