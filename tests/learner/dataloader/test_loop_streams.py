@@ -191,6 +191,18 @@ def test_script_that_restores_its_stream_skips_nothing() -> None:
     assert are_other_batches(resumed.job.data.sketch, from_start.job.data.sketch)
 
 
+def test_loader_that_reads_ahead_to_restore_its_state_stays_divided() -> None:
+    def restored() -> Iterator[Any]:
+        """As torchdata's `StatefulDataLoader` does with a stream that has no state."""
+        batches = iter(loader_of(Numbers()))
+        list(islice(batches._sampler_iter, 10))
+        list(islice(batches, 10))
+        return batches
+
+    (epoch,) = train(epochs_of(restored, 1), sliced(0, position=11 * BATCH)).epochs
+    assert {len(batch) for batch in epoch[3:14]} == {BATCH // 2}
+
+
 def shuffled(seed: int, **options: Any) -> DataLoader[Any]:
     return loader_of(range(SIZE), shuffle=True, generator=seeded(seed), **options)
 

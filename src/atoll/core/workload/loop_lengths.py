@@ -49,11 +49,13 @@ def final_loop_ends(state: WorkloadState) -> list[LoopEnd]:
     ignored if any loop has reached its planned end: those loops only left work undone. Estimated
     ends are ignored while another loop can show the exact one.
     """
-    ends = [seat.end for seat in state.seats.taken.values() if seat.end and seat.end.is_final]
+    all_ends = [seat.end for seat in state.seats.taken.values() if seat.end]
+    ends = [end for end in all_ends if end.is_final]
     if as_planned := [end for end in ends if not end.is_early]:
         return as_planned
     exact = [end for end in ends if not end.is_estimate]
-    return exact if exact or whole_loops(state) else ends
+    may_be_exact = whole_loops(state) or not all(end.is_estimate for end in all_ends)
+    return exact if may_be_exact else ends
 
 
 def is_length_as_planned(state: WorkloadState) -> bool:

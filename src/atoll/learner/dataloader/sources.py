@@ -154,8 +154,11 @@ class Source:
     def num_requested(self) -> int:
         """How many of a stream's batches have been requested, but have yet to arrive."""
         # Requests to a worker whose shard has ended are never answered.
-        most = 0 if self.loader is None else num_prefetched(self.loader)
-        return min(self.num_drawn - self._num_arrived, most)
+        return min(self.num_drawn - self._num_arrived, self._most_requested)
+
+    @property
+    def _most_requested(self) -> int:
+        return 0 if self.loader is None else num_prefetched(self.loader)
 
     def request(self) -> BatchRequest:
         """What to fetch as the stream's next batch."""
@@ -200,6 +203,8 @@ class Source:
     def _note(self, fetched: FetchedBatch) -> None:
         if not self._num_arrived:
             self.first_table = fetched.table
+            # A loader that restores its state, such as torchdata's, discards its first requests.
+            self.num_drawn = min(self.num_drawn, 1 + self._most_requested)
         self.windows.add(self._next_number, fetched.table)
         self.batch_size = max(self.batch_size, fetched.num_samples)
         self.num_samples_read += fetched.num_samples
