@@ -10,7 +10,7 @@ that it hasn't begun, is half of what it will still train. With two equal sites 
 
 The estimate can be wrong: a site may slow down or vanish. The others would then begin another
 epoch, and its reserve would never be read. So once all blocks that the run has left are in
-reserves, a site gets its leases from the far end of a reserve that is too large.
+reserves, a site gets its leases from a reserve that is too large.
 """
 
 from __future__ import annotations

@@ -81,9 +81,8 @@ def reslice_if_needed(
 
     # A stream that has resumed by itself can't number its batches, so its slice has to stay put.
     can_rotate = not any(state.life_of(member).has_resumed for member in members)
-    num_rotations = (
-        math.gcd(*(plan.job.data.batch_size // 2 for plan in plans)) if can_rotate else 1
-    )
+    nums_pairs = (plan.job.data.batch_size // 2 for plan in plans)
+    num_rotations = math.gcd(*nums_pairs) if can_rotate else 1
 
     old = state.loops.slicings[-1] if state.loops.slicings else Slicing(0, period, {})
     old_seats = sorted(old.slices)

@@ -34,7 +34,8 @@ def check(
     Smaller losses are no setback, because some recipes drop a few steps in every round.
     """
     life, report = state.life_of(member), member.report
-    can_go_back = report.lease or (life.reached and state.plan_of(member).job.data.can_go_back)
+    reads_leases = report.lease and state.has_leases_for(member)
+    can_go_back = reads_leases or (life.reached and state.plan_of(member).job.data.can_go_back)
     # `origins` has, for each fragment, the step up to which the site's work is merged or dropped.
     nums_lost = (
         origin - max(life.setback_step, life.counted_step_by_fragment.get(fragment, 0))

@@ -342,9 +342,8 @@ class Dealer:
         iteration = self._iterations.get(source)
         if iteration is None:
             assert source.loader is not None
-            return self._others[source.loader].own_epoch(
-                self._run_progress().seat, source.num_drawn
-            )
+            seat = self._run_progress().seat
+            return self._others[source.loader].own_epoch(seat, source.num_drawn)
         feed = iteration.feed
         feed.epoch += feed.began_at_step != self._num_steps
         state, feed.began_at_step = feed.state, self._num_steps
