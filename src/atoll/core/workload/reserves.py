@@ -10,7 +10,8 @@ that it hasn't begun, is half of what it will still train. With two equal sites 
 
 The estimate can be wrong: a site may slow down or vanish. The others would then begin another
 epoch, and its reserve would never be read. So once all blocks that the run has left are in
-reserves, a site gets its leases from a reserve that is too large.
+reserves, a site gets its leases from a reserve that is too large. After those, it gets the
+leases whose work is stuck at another site, as during a long evaluation.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import MAX_ALONE_S, ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, FINISHING, LEFT
+from atoll.core.workload import setbacks
 from atoll.core.workload.leases import MOST_ASKED, Lease, fields_of
 from atoll.core.workload.progress import step_share
 from atoll.core.workload.state import WorkloadState
@@ -64,11 +66,25 @@ def refill(
     num_new = max(num_asked, min(MOST_LEASES, int(wanted.get(life, 0) / size))) - num_held
     if num_new <= 0 or (num_held >= num_asked and num_new * NUM_REFILLS < num_held):
         return
-    num_free = num_left - total(held.values())
+    stuck = [(each, _stuck_blocks(state, each)) for each in state.view.trusted()]
+    num_free = num_left - total(held.values()) - total(num for _, num in stuck)
     surplus = {each: held[each] - wanted.get(each, 0) for each in held if each != life}
     _take_back(state, surplus, min(num_new * size, num_new * size - num_free), out)
+    for holder, num_stuck in stuck:
+        is_short = max(num_free, len(book.returned)) < num_new * size
+        if is_short and num_stuck and holder is not member:
+            setbacks.record(holder, f"the run can't wait for the work of {holder.name}", out)
     for _ in range(num_new):
         _grant(state, member, out)
+
+
+def _stuck_blocks(state: WorkloadState, holder: MemberView) -> int:
+    """The blocks that a site has trained, if the run no longer expects that work to be merged."""
+    life = state.life_of(holder)
+    if life.unmerged_work or not life.counted_step_by_fragment:  # a new site's link isn't measured
+        return 0
+    leases = state.leases.held_by(holder.incarnation)
+    return total(lease.num_blocks for lease in leases if lease.number < holder.report.lease)
 
 
 def _wanted_reserves(

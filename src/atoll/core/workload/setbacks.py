@@ -46,10 +46,15 @@ def check(
         return
     is_paused = state.is_merging_paused and shares.absent_sites(state, settings, run)
     if is_paused or num_lost > settings.age_limit_steps(state.view.needed_steps):
-        fields = {"learner": member.name, "step": str(report.step), "lease": str(report.lease)}
-        why = f"{num_lost} steps of {member.name} aren't in the model, and are trained again"
-        out.record("setback", fields, Reason("setback", why), wait=False)
-        out.notify([member.name])
+        record(member, f"{num_lost} steps of {member.name} aren't in the model", out)
+
+
+def record(member: MemberView, why: str, out: Recorder) -> None:
+    """Log a setback for a site that is still in the run."""
+    report = member.report
+    fields = {"learner": member.name, "step": str(report.step), "lease": str(report.lease)}
+    out.record("setback", fields, Reason("setback", why), wait=False)
+    out.notify([member.name])
 
 
 def apply(state: WorkloadState, fields: Fields) -> None:
