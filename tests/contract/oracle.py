@@ -197,13 +197,19 @@ class Oracle:
         times = defaultdict[tuple[int, int], float](float)
         for step, weight in self._weights.items():
             dataset, samples, _ = self._steps[step]
+            covered = self._is_near_merged_step(step) if has_shares else weight
             for sample in samples:
-                times[dataset, sample] += bool(weight) if has_shares else weight
+                times[dataset, sample] += covered
         due, distinct = self._due(), defaultdict[int, float](float)
         epochs = 1 if self._case.way == "stream" else self._case.epochs
         for (dataset, _), count in times.items():
             distinct[dataset if dataset in due else -1] += min(count, epochs)
         return defaultdict(float, {key: min(amounts[key], each) for key, each in distinct.items()})
+
+    def _is_near_merged_step(self, step: Step) -> bool:
+        """A site whose data is ahead may have two rounds in a row without any weight."""
+        name, life, number = step
+        return any(self._weights[name, life, number + later] for later in range(2 * H + 1))
 
     def shares_of_config(self) -> tuple[float, float]:
         """The merged samples, and those among them that are repeats."""

@@ -24,6 +24,7 @@ SEEDS = (*ONCE_FAILED, *FAILED_WITH_STREAMS)
 WITH_MORE_TROUBLE = (
     *(91000146, 95000052, 95000056, 95000124, 95000158, 95000295, 95000438, 95000894),
     *(95001047, 95001210, 95001299, 95001538, 95001741, 95002434, 96000771, 97000389),
+    98001919,
 )
 
 
@@ -56,6 +57,12 @@ def test_each_sample_is_merged_once_despite_an_outage(way: Way, fault: Fault) ->
     assert world.up() == COMPLETE
     merged, repeated = world.oracle.shares_of_config()
     assert 0.98 < merged - repeated < 1.02
+
+
+def test_own_data_keeps_its_share_beside_a_much_slower_site() -> None:
+    machines = [Machine(0, False, each, 48, 48 * 60, n) for n, each in enumerate((0.1, 1.5))]
+    played = play_with(Case(0, "own", tuple(machines), 1), list("abcd"))
+    assert (played.codes, played.broken) == ((COMPLETE,), "")
 
 
 @pytest.mark.parametrize("way", ["trainer", "sliced"])

@@ -1,8 +1,9 @@
 """Has samples trained again if a site has lost the work on them.
 
 Such a *setback* happens when a site's life ends, and when a living site's steps don't reach the
-model: they came too late after a cut link, or merging was paused for another site's non-IID data.
-Either way, the site continues where its seat's merged work ends:
+model: they came too late after a cut link, merging was paused for another site's non-IID data, or
+the run's end can't wait for them (`reserves.py`). `WorkloadState.set_back` notes each of these, and
+the site continues where its seat's merged work ends:
 
     it reads          the setback                       its samples count once, because
     leases            returns those that aren't done    of `LeaseBook.repeats_by_fragment`
@@ -31,7 +32,8 @@ def check(
 ) -> None:
     """Log a setback if a fragment has dropped a site's steps as too old, or in a pause.
 
-    Smaller losses are no setback, because some recipes drop a few steps in every round.
+    Smaller losses are no setback, because they may happen in every round. Some recipes drop a few
+    steps, and a fast site's own data gets no weight between two steps of a much slower site.
     """
     life, report = state.life_of(member), member.report
     reads_leases = report.lease and state.has_leases_for(member)
@@ -45,8 +47,14 @@ def check(
     if not can_go_back or num_lost <= 0:
         return
     is_paused = state.is_merging_paused and shares.absent_sites(state, settings, run)
-    if is_paused or num_lost > settings.age_limit_steps(state.view.needed_steps):
+    if is_paused or num_lost > settings.age_limit_steps(_steps_for_round(state, member)):
         record(member, f"{num_lost} steps of {member.name} aren't in the model", out)
+
+
+def _steps_for_round(state: WorkloadState, member: MemberView) -> int:
+    """How many steps a site takes until every other can have added to a merge."""
+    slowest_s = max((each.step_s for each in state.view.roster.live()), default=0.0)
+    return max(state.view.needed_steps, round(slowest_s / member.step_s) if member.step_s else 0)
 
 
 def record(member: MemberView, why: str, out: Recorder) -> None:
