@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 import atoll
 from atoll.core.messages import Granted, LearnerReport
 from atoll.core.settings import ProtocolSettings
-from atoll.learner.errors import DataError
+from atoll.learner.errors import DataError, LearnerOverError
 from atoll.learner.learner import Learner
 from atoll.learner.loader_options import loader_options
 from atoll.learner.site_options import SiteOptions
@@ -202,6 +202,20 @@ def test_loop_without_leases_waits_says_why_and_repeats_nothing(
     syncer.lends = True
     loop.join(LIMIT_S)
     assert len(items) == len(set(items)) == 560
+
+
+def test_loop_asks_for_a_restart_if_its_dataset_is_no_longer_leased(
+    syncer: Lender, join: Callable[[], Learner]
+) -> None:
+    learner = join()
+    reader = learner.batches(Numbers(), 4)
+    pull(learner, reader, 2)
+    syncer.lends = False
+    syncer.say(lease_items=0, leases=())
+    with pytest.raises(LearnerOverError) as raised:
+        for _ in reader:
+            learner.step(tokens=8)
+    assert raised.value.retryable
 
 
 @pytest.mark.parametrize("dataset_items", [0, 61])
