@@ -34,6 +34,9 @@ CASES = {
     "slices, a link is cut for 100 s": replace(SLICED, faults=(Fault("cut", 0, 250, 100),)),
     "slices, a link is cut for 200 s": replace(SLICED, faults=(Fault("cut", 0, 250, 200),)),
     "slices, a site never comes": replace(SLICED, machines=(HERE, ABSENT)),
+    "shards that are declared IID, one at a site three times slower": replace(
+        TRAINER, way="shards", machines=(HERE, replace(HERE, sample_s=0.3, dataset=1))
+    ),
     "non-IID data at four sites, one of them slow": draw(864),
     "slices of unknown length, the first site is cut off for 31 min": draw(200618),
     "slices, one script quits while the other site is cut off": draw(3001781),

@@ -219,7 +219,7 @@ def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
     user.lab["a"].root("pkill -KILL -u u; sleep 1; rm -rf /home/u/.atoll")
     said = up("--continue --rescue", 3000, patience=0, rate=0)  # it mustn't learn the task again
     assert 25 < int(said.partition("continues from reef-rescued, at ")[2].partition("%")[0]) < 100
-    assert "all of the run's data has been trained on" in said
+    assert "it has reached its full length" in said
 
     user.lab["a"].root("rm -rf /home/u/.atoll")
     assert "using the copy that b saved" in user.atoll("down reef")

@@ -241,7 +241,7 @@ def test_library_loop_ends_with_the_run(
         options = ("--invite", str(folder.invite), "--name", "ann", *options)
         learner = Example(tmp_path, script, "ann", *options)
         said = learner.ended()
-    assert "the run is over: all of the run's data has been trained on" in said
+    assert "the run is over: it has reached its full length" in said
     assert float(said.rpartition("loss ")[2].split()[0].rstrip(",")) < 4.5, "of 5.5 or more"
 
 

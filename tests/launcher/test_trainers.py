@@ -78,7 +78,7 @@ def test_trl_adds_up_the_sites_epochs_and_saves_the_merged_adapter(run: Run) -> 
         more = {"HF_DATASETS_CACHE": str(run.home / "cache")}
         sites.append(run.site(name, *TRL, "sft", "--config", config, **more))
     said = [each.exits_with(0) for each in sites]
-    assert "all of the run's data has been trained on" in said[0] and "800/800" in said[0]
+    assert "it has reached its full length" in said[0] and "800/800" in said[0]
     exported = run.export() / "adapter_model.safetensors"
     for name in TEXTS:
         assert_equal(run.home / f"out-{name}" / exported.name, exported)
@@ -120,7 +120,7 @@ def test_script_with_a_trainer_continues_its_curves(run: Run, is_oldest: bool) -
     words += [run.script(TRAINER)[1], *options.split(), "all" if is_oldest else "tensorboard"]
     site = run.site("ann", *words, WANDB_MODE="offline")
     site.crash()
-    assert "all of the run's data has been trained on" in site.exits_with(0)
+    assert "it has reached its full length" in site.exits_with(0)
     assert_equal(run.home / "out/model.safetensors", run.export() / "model.safetensors")
     assert_one_curve(run.home / "out", "train/run_progress", 400)
     wait_until(lambda: bool(run.held_out("ann")))
@@ -174,9 +174,7 @@ def test_lightning_resumes_and_saves_the_merged_model(run: Run, package: str, ba
     site = run.site("ann", *script)
     site.crash()
     said = site.exits_with(0)
-    assert "all of the run's data has been trained on" in said and re.search(
-        r"Run\b.* 600/600", said
-    )
+    assert "it has reached its full length" in said and re.search(r"Run\b.* 600/600", said)
     assert_one_curve(run.home / "board", "run_progress", 600)
     wait_until(lambda: f"last val_loss {run.held_out('ann')[-1]}" in said)
     saved = torch.load(run.home / "out/last.ckpt", weights_only=False)["state_dict"]

@@ -5,7 +5,7 @@ stop. Instead, each fragment of the model is *called* (requested from the sites)
 is merged as soon as no site *owes* it work, which means that all trained steps have arrived.
 `last_rounds.py` drives this. An example with sites a and b, where b has slow steps:
 
-     0 s   all of the run's data has been trained on, and the sites are told to stop
+     0 s   the run has reached its length, and the sites are told to stop
      1 s   a reports that it has finished its last step, and is asked for the first fragments
     30 s   b reports the same, and is asked too
     32 s   all work for fragment 0 has arrived and is merged. The next fragment is called

@@ -38,7 +38,10 @@ from atoll.core.workload.loops import (
 )
 from atoll.core.workload.state import WorkloadState
 
-IS_LATE = "{} has started its loop late, or again, so its script may be ended before its last lines"
+IS_LATE = (
+    "{} has started its loop late, or again. Its learning rate may be lowered to fit the run's "
+    "progress, and its script may be ended before its last lines"
+)
 
 
 def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:

@@ -36,7 +36,7 @@ from atoll.core.workload.seats import Seat
 from atoll.core.workload.state import WorkloadState
 from atoll.core.workload.tolerance import ENOUGH
 
-ALL_TRAINED = "all of the run's data has been trained on"
+ALL_TRAINED = "it has reached its full length"
 ALL_FINISHED = "the training loops have ended by themselves"
 
 
