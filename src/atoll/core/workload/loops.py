@@ -169,12 +169,14 @@ def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: in
 
 def _left_of_duplicates(state: WorkloadState, total_work: float) -> float:
     """What the furthest seat has left, if all do the same work. Once a loop has ended, a few lost
-    steps are forgiven.
+    steps are forgiven, unless a restarted loop is making up for them.
     """
-    furthest = max(seat_work_done(state, number) for number in state.seats.taken)
-    if final_loop_ends(state) and furthest >= ENOUGH * total_work:  # ENOUGH is 95%
+    number = max(state.seats.taken, key=lambda each: seat_work_done(state, each))
+    seat, done = state.seats.taken[number], seat_work_done(state, number)
+    is_catching_up = state.view.roster.present(seat.site) and not seat.runs_to_own_end
+    if final_loop_ends(state) and done >= ENOUGH * total_work and not is_catching_up:
         return 0.0
-    return max(0.0, total_work - furthest)
+    return max(0.0, total_work - done)
 
 
 def seats_owing_work(
