@@ -133,10 +133,11 @@ class Oracle:
         case, step = self._case, float(own_steps)
         if case.way not in LOOPS:
             lives = {name: life for name, life, _ in self._steps}
-            kept = sum(
-                len(samples) * (1 if each[1] == lives[each[0]] else self._weights[each])
-                for each, (_, samples, _) in self._steps.items()
-            )
+            times = defaultdict[tuple[int, int], float](float)
+            for each, (dataset, samples, _) in self._steps.items():
+                for sample in samples:
+                    times[dataset, sample] += each[1] == lives[each[0]] or self._weights[each]
+            kept = sum(min(count, case.epochs) for count in times.values())
             step = kept / (max(each.batch_size for each in case.machines) * case.accumulation)
         self._has_repeated_error |= any(abs(step - other) < 1 for other in self._errors[site])
         self._errors[site].append(step)

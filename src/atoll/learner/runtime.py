@@ -265,7 +265,10 @@ class LearnerRuntime(LearnerFacts):
             self._reporter.is_out_of_data = False
             if self._counters.last_step_at_s:  # don't count the wait as part of a step
                 self._counters.last_step_at_s += time.monotonic() - began_s
-            self._processes.cross_boundary(self._reporter.report())
+            report = self._reporter.report()
+            self._processes.cross_boundary(report)
+            if self._processes.lacks_leases(report):  # its reserve has gone to the others
+                self._wait_for_leases()
 
     def _install_final_model_if_over(self) -> None:
         """If the run is over, wait for its final model and install it, or raise. A loop that kept

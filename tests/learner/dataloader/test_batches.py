@@ -204,6 +204,27 @@ def test_loop_without_leases_waits_says_why_and_repeats_nothing(
     assert len(items) == len(set(items)) == 560
 
 
+def test_loop_that_has_rested_waits_for_new_leases(
+    syncer: Lender, join: Callable[[], Learner]
+) -> None:
+    learner = join()
+    reader = learner.batches(Numbers(), 12)
+    items = pull(learner, reader, 1)
+    syncer.lends = False
+    syncer.say(must_stop=True)
+    until(lambda: learner._runtime._channel.progress.must_stop, "the order to stop", LIMIT_S)
+    loop = threading.Thread(target=lambda: learner.step(tokens=8))
+    loop.start()
+    until(lambda: syncer.heard[-1].steps_ahead == 0, "the rest", LIMIT_S)
+    syncer.say(must_stop=False, leases=())
+    until(lambda: syncer.heard[-1].steps_ahead > 0, "the end of the rest", LIMIT_S)
+    loop.join(0.5)
+    assert loop.is_alive()
+    syncer.lends = True
+    loop.join(LIMIT_S)
+    assert not {*items} & {*pull(learner, reader, 1)}
+
+
 def test_loop_asks_for_a_restart_if_its_dataset_is_no_longer_leased(
     syncer: Lender, join: Callable[[], Learner]
 ) -> None:

@@ -75,13 +75,16 @@ def have_stopped_early(state: WorkloadState) -> bool:
     """
     ends = final_loop_ends(state)
     seats = state.seats.taken.values()
-    ended = [(seat, seat.end) for seat in seats if seat.end is not None and seat.end in ends]
+    ended = [(seat, seat.end) for seat in seats if seat.end is not None]
+    # Even a loop that an error has ended shows that the script gets that far.
+    guides = [(seat, end) for seat, end in ended if end in ends or not end.is_estimate]
 
     def length_of(seat: Seat) -> float:
-        same_data = (end for other, end in ended if other.plan.dataset.id == seat.plan.dataset.id)
+        same_data = (end for other, end in guides if other.plan.dataset.id == seat.plan.dataset.id)
         return planned_work(state, seat) or max(end.work for end in same_data)
 
-    return any(end.is_early and 0 < end.work < ENOUGH * length_of(seat) for seat, end in ended)
+    early = ((seat, end) for seat, end in ended if end in ends and end.is_early)
+    return any(0 < end.work < ENOUGH * length_of(seat) for seat, end in early)
 
 
 def _has_overrun(state: WorkloadState, member: MemberView) -> bool:

@@ -11,7 +11,8 @@ that it hasn't begun, is half of what it will still train. With two equal sites 
 The estimate can be wrong: a site may slow down or vanish. The others would then begin another
 epoch, and its reserve would never be read. So once all blocks that the run has left are in
 reserves, a site gets its leases from a reserve that is too large. After those, it gets the
-leases whose work is stuck at another site, as during a long evaluation.
+leases whose work is stuck at another site, as during a long evaluation. A site whose part is
+trained has no reserve.
 """
 
 from __future__ import annotations
@@ -50,6 +51,9 @@ def refill(
     is_reading = report.ahead > 0 and state.has_leases_for(member)
     if state.view.phase in (FINISHING, ENDED) or not is_reading:
         return
+    if _is_resting(state, member):
+        _take_back(state, {life: math.inf}, math.inf, out)
+        return
     held = {
         each: total(lease.num_blocks for lease in book.reserve_of(each)) for each in book.by_life
     }
@@ -76,6 +80,11 @@ def refill(
             setbacks.record(holder, f"the run can't wait for the work of {holder.name}", out)
     for _ in range(num_new):
         _grant(state, member, out)
+
+
+def _is_resting(state: WorkloadState, member: MemberView) -> bool:
+    """Whether a site has stopped because its part is trained."""
+    return member.name in state.resting and member.step > 0 and not member.report.steps_ahead
 
 
 def _stuck_blocks(state: WorkloadState, holder: MemberView) -> int:
@@ -120,7 +129,7 @@ def _take_back(
     holders = [each for each in state.view.roster.members.values() if each.incarnation in surplus]
     for holder in sorted(holders, key=lambda each: -surplus[each.incarnation]):
         life = holder.incarnation
-        for lease in _spare_leases(holder, book.reserve_of(life)):
+        for lease in _spare_leases(state, holder):
             if min(num_blocks, surplus[life]) <= 0:
                 break
             book.take_back(life, lease)
@@ -129,10 +138,10 @@ def _take_back(
             out.notify([holder.name])
 
 
-def _spare_leases(holder: MemberView, reserve: list[Lease]) -> list[Lease]:
+def _spare_leases(state: WorkloadState, holder: MemberView) -> list[Lease]:
     """The leases that a site can do without, beginning with the one to take first."""
-    report = holder.report
-    if holder.state in (AWAY, LEFT) or report.leaving:
+    report, reserve = holder.report, state.leases.reserve_of(holder.incarnation)
+    if holder.state in (AWAY, LEFT) or report.leaving or _is_resting(state, holder):
         return reserve[::-1]
     if report.busy:  # it reads none now, and gets later ones instead
         return reserve
