@@ -234,8 +234,7 @@ def test_loop_asks_for_a_restart_if_its_dataset_is_no_longer_leased(
     syncer.lends = False
     syncer.say(lease_items=0, leases=())
     with pytest.raises(LearnerOverError) as raised:
-        for _ in reader:
-            learner.step(tokens=8)
+        all(learner.step(tokens=8) for _ in reader)
     assert raised.value.retryable
 
 
