@@ -55,7 +55,7 @@ class Oracle:
         self._useful_s = 0.0
         self._num_loops = 0
         self._num_undealt = 0
-        """The batches that loops with a placeholder had prefetched before they joined."""
+        """The batches that plain loops had prefetched before they joined."""
         self._began: set[int] = set()
         self._leaders: set[int] = set()
         """The sites whose first loop is still running or has ended, and knows the run's end."""
@@ -94,7 +94,7 @@ class Oracle:
     def loop_began(self, site: int) -> None:
         case, now_s = self._case, self._clock.now_s
         self._num_loops += 1
-        self._num_undealt += self._machines[site].num_prefetched * (case.way == "marked")
+        self._num_undealt += self._machines[site].num_prefetched * (case.way in LOOPS)
         self._before_last_loop = sum(len(samples) for _, samples, _ in self._steps.values())
         # A sliced loop that is late, or has smaller batches, skips some. So its end says nothing.
         is_smaller = any(

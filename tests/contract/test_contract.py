@@ -25,7 +25,7 @@ WITH_MORE_TROUBLE = (
     *(91000146, 95000052, 95000056, 95000124, 95000158, 95000295, 95000438, 95000894),
     *(95001047, 95001210, 95001299, 95001538, 95001741, 95002434, 96000771, 97000389),
     *(98001919, 100000405, 100001324, 100001466, 100003323, 100003825, 100003985),
-    101000796,
+    *(101000796, 101000982, 101001587, 101001771),
 )
 
 
@@ -64,6 +64,14 @@ def test_own_data_keeps_its_share_beside_a_much_slower_site() -> None:
     machines = [Machine(0, False, each, 48, 48 * 60, n) for n, each in enumerate((0.1, 1.5))]
     played = play_with(Case(0, "own", tuple(machines), 1), list("abcd"))
     assert (played.codes, played.broken) == ((COMPLETE,), "")
+
+
+def test_loops_of_unknown_length_train_through_an_outage_and_repeat_nothing() -> None:
+    steady, struck = two_sites("marked"), two_sites("marked", Fault("syncer", 0, 200, 100))
+    worlds = [JobWorld(replace(w.case, is_countable=False), w.names) for w in (steady, struck)]
+    assert [world.up() for world in worlds] == [COMPLETE, COMPLETE]
+    assert worlds[1].clock.now_s < worlds[0].clock.now_s + 50
+    assert worlds[1].oracle.shares_of_config()[1] < 0.01
 
 
 @pytest.mark.parametrize("way", ["trainer", "sliced"])

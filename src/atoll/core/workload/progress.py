@@ -107,9 +107,12 @@ def must_stop(state: WorkloadState, member: MemberView) -> bool:
 def steps_left(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> int:
-    """How many more steps a site will take if all keep their speeds; 0 if that is unknown."""
+    """How many more steps a site will take if all keep their speeds; 0 if that is unknown.
+
+    A site that isn't timed yet counts as the fastest.
+    """
     site = state.sites.get(member.name)
-    if site is None or not member.step_s or state.seat_of(member).runs_to_own_end:
+    if site is None or state.seat_of(member).runs_to_own_end:
         return 0
     if state.length.loops_end_the_run(run):
         work_left, sharing = loops.seat_work_left(state, settings, run, site.seat), [member]
@@ -118,15 +121,17 @@ def steps_left(
         own = (dataset for dataset in count.datasets if site.seat in dataset.seats)
         amounts = next(own, count.whole)
         work_left = amounts.due - amounts.trained
-        sharing = [
-            each
-            for each in state.view.trusted()
-            if each.step_s and (not amounts.seats or state.sites[each.name].seat in amounts.seats)
-        ]
-    work_per_s = math.fsum(length_per_step(state, run, each) / each.step_s for each in sharing)
+        seats = amounts.seats or state.seats.taken  # the whole run's amounts list no seats
+        names = (state.seats.numbered(number).site for number in seats)
+        sharing = [each for name in names if (each := state.view.roster.present(name))]
+    fastest_s = min((each.step_s for each in sharing if each.step_s), default=1.0)
+    work_per_s = math.fsum(
+        length_per_step(state, run, each) / (each.step_s or fastest_s) for each in sharing
+    )
     if not (work_per_s and state.due_work and work_left < math.inf):
         return 0
-    return max(1, math.ceil(min(LARGEST_BUDGET, work_left / work_per_s / member.step_s)))
+    num_steps = work_left / work_per_s / (member.step_s or fastest_s)
+    return max(1, math.ceil(min(LARGEST_BUDGET, num_steps)))
 
 
 def fraction_of_run(amount: float, count: Count, state: WorkloadState, run: RunSettings) -> float:

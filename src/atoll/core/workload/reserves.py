@@ -59,9 +59,10 @@ def refill(
     }
     num_begun = book.first_new_block - len(book.returned) - total(held.values())
     # Judge the run's blocks by what a step of this site reads, and by its share of the run.
-    share = step_share(state, run, member)
+    share = _step_share(state, run, member)
     num_blocks = report.received.leased_samples / book.block_size / share if share else 0.0
-    num_left = num_blocks * (1 - state.fraction_trained)
+    epoch_done = num_begun / book.blocks_per_epoch % 1
+    num_left = num_blocks * (1 - (state.fraction_trained if state.due_work else epoch_done))
     most_blocks = min(num_left / 2, GROWTH * num_begun)
     wanted = _wanted_reserves(state, settings, run, most_blocks, num_blocks)
 
@@ -80,6 +81,13 @@ def refill(
             setbacks.record(holder, f"the run can't wait for the work of {holder.name}", out)
     for _ in range(num_new):
         _grant(state, member, out)
+
+
+def _step_share(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
+    """The share of the run that a site's step does. If the length is unknown, an epoch is taken."""
+    if state.due_work:
+        return step_share(state, run, member)
+    return member.report.received.leased_samples / state.leases.dataset_size
 
 
 def _is_resting(state: WorkloadState, member: MemberView) -> bool:
@@ -107,7 +115,7 @@ def _wanted_reserves(
     that is away, or isn't timed yet, gets none.
     """
     timed = [each for each in state.view.trusted() if each.step_s]
-    speeds = {each.incarnation: step_share(state, run, each) / each.step_s for each in timed}
+    speeds = {each.incarnation: _step_share(state, run, each) / each.step_s for each in timed}
     # The other sites may still come, and be as fast as the fastest.
     num_others = max(0, (len(state.listed) or settings.M) - len(timed))
     run_speed = math.fsum(speeds.values()) + num_others * max(speeds.values(), default=0)
