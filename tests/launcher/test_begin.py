@@ -10,6 +10,7 @@ from torch import nn
 
 import atoll
 from atoll.core.settings import SettingsError
+from atoll.core.workload.verdict import ALL_TRAINED
 from cli.served import atoll as atoll_command
 from syncer.client import until
 
@@ -32,7 +33,7 @@ def test_run_can_be_started_from_python(tmp_path: Path, is_shared: bool) -> None
             return not learner.step(tokens=4)
 
         until(trains, "the end of the run", 120.0)
-        assert "has been trained on" in learner.why_over
+        assert ALL_TRAINED in learner.why_over
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings, SettingsError
 from atoll.core.syncer.status import CoreStatus
 from atoll.core.workload.amounts import Amounts, Count
+from atoll.core.workload.verdict import ALL_TRAINED
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 
@@ -244,7 +245,7 @@ def test_retiring_the_site_lets_the_run_go_on() -> None:
     run["b"].kill()
     run.go(200)
     run.world.syncer.tell(ev.RetireAsked("b"))
-    assert "has been trained on" in ended(run)["why"]
+    assert ALL_TRAINED in ended(run)["why"]
 
 
 @pytest.mark.slow
