@@ -37,6 +37,13 @@ class RealRun(NamedTuple):
     ended: dict[str, Any]
 
 
+def _shows_end(status: Path) -> bool:
+    try:
+        return b'"ended"' in status.read_bytes()
+    except FileNotFoundError:  # a newer status has replaced it
+        return False
+
+
 @cache
 def real_run() -> RealRun:
     with tempfile.TemporaryDirectory() as folder:
@@ -48,7 +55,7 @@ def real_run() -> RealRun:
             merger.client.leave()
             ask_to_stop(operators_invite(service.address.port))
             statuses = Path(folder, RUN, "doc/status")
-            until(lambda: any(b'"ended"' in path.read_bytes() for path in statuses.glob("*")), "it")
+            until(lambda: any(map(_shows_end, statuses.glob("*"))), "the end")
         root = Path(folder, RUN)
         paths = [path for path in root.rglob("*") if path.is_file()]
         files = {str(path.relative_to(root)): path.read_bytes() for path in paths}
