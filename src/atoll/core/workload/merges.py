@@ -30,9 +30,7 @@ def credit(state: WorkloadState, run: RunSettings, term: MergeTerm, num_tokens: 
     member = state.view.roster.members[term.learner]
     credit_for_steps = loop_steps.credit_for(state, member, term.pseudo_gradient)
     work = term.counts * (credit_for_steps.work if run.unit == "steps" else num_tokens)
-    # A loop that runs to its own end can't take more steps to make up for another site's repeats.
-    bears_repeats = state.life_of(member).setback_step or not state.seat_of(member).runs_to_own_end
-    if run.unit == "steps" and state.has_leases_for(member) and bears_repeats:
+    if run.unit == "steps" and state.has_leases_for(member):
         repeats = state.leases.deduct_repeats(term.pseudo_gradient.fragment, work)
         return replace(credit_for_steps, work=work - repeats, repeats=repeats)
     return replace(credit_for_steps, work=work)
