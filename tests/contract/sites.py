@@ -361,8 +361,7 @@ class Site(LearnerNode):
         """An exception in the loop. If the script catches it, Atoll only sees the process exit."""
         if self.is_training:
             run = self.core.state.run
-            unreported = max(0, self.step - run.done_step) * run.step_share  # as `Learner.progress`
-            run_step = round((run.done + unreported) / (1 + unreported) * run.budget)
+            run_step = round(run.done_after(self.step) * run.budget)
             position = position_of(self.plan, self.step, run_step)
             self.world.oracle.raised(self.number, self.step)
             self._report(

@@ -132,10 +132,7 @@ class ProgressEstimate:
         decreases after a rollback, or if the run was made longer.
         """
         if run.budget > 0:
-            # Add the steps that the syncer hasn't counted yet to both the work and the budget, so
-            # that the result stays below 1: 600 of 1,000 steps and 50 more give 650 / 1,050.
-            uncounted_share = max(0, step - run.done_step) * run.step_share
-            share = (run.done + uncounted_share) / (1 + uncounted_share)
+            share = run.done_after(step)
             may_decrease = run.merged < self._merged or run.budget > self._budget
             self._merged, self._budget = run.merged, run.budget
             self._progress = share if may_decrease else max(self._progress, share)

@@ -198,12 +198,11 @@ def is_enough(
 
 
 def _step_size_of(state: WorkloadState, run: RunSettings, seat: Seat) -> float:
-    """The work in one step of this seat, in the length's unit."""
-    return (
-        state.length.step_work_of(seat.plan)
-        if run.unit == "steps"
-        else state.view.usual_step.tokens
-    )
+    """The work in one step of this seat, in the length's unit. Slices add up to one step."""
+    if run.unit == "tokens":
+        return state.view.usual_step.tokens
+    num_slices = len(state.seats.taken) if loops.kind_of(state, run) == "sliced" else 1
+    return state.length.step_work_of(seat.plan) / num_slices
 
 
 def _has_stopped_early(state: WorkloadState, run: RunSettings, seat: Seat) -> bool:

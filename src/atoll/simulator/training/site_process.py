@@ -48,18 +48,10 @@ class SiteProcess:
         """Downloads that aren't installed yet, by fragment and version."""
 
     def update_progress(self, reported: RunProgress, step: int) -> None:
-        """Estimate the run's progress at this site's `step`, like `Learner.progress`.
-
-        The site's steps since the syncer's last report are added to both the work done and the
-        run's length: after 600 of 1,000 steps and 50 more of its own, the progress is 650 / 1,050.
-        """
-        # `done` is the run's progress up to this site's step `done_step`. Each later step adds
-        # `step_share` to it. Both are fractions of the run's length, which is `budget`.
-        unreported_share = max(0, step - reported.done_step) * reported.step_share
-        estimate = (reported.done + unreported_share) / (1 + unreported_share)
+        """Estimate the run's progress at this site's `step`, like `Learner.progress`."""
         # Progress only goes back if the run's length has changed.
         minimum = self.progress if reported.budget == self._run_length else 0.0
-        self.progress = max(minimum, estimate)
+        self.progress = max(minimum, reported.done_after(step))
         self._run_length = reported.budget
 
     def values(self, fragment: int) -> Tensor:
