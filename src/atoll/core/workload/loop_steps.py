@@ -20,8 +20,9 @@ The same reports say which *position* in its seat's data a merged step has reach
 
 from __future__ import annotations
 
+import math
 from bisect import insort
-from itertools import takewhile
+from itertools import pairwise
 
 from atoll.core.effects import Credit
 from atoll.core.ids import PseudoGradient
@@ -75,11 +76,15 @@ def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient)
         return Credit(seat_number, work=num_steps * step_work * life.batch_slice.size)
     first = _reached_at(life, merged.at_step - num_steps)
     last = _reached_at(life, merged.at_step)
-    # A restarted site repeats steps that only some fragments have. They count once for each.
+    # A seat's next site repeats steps that only some fragments have. They count once for each.
     had = state.seats.numbered(last.seat).position_by_fragment.get(merged.fragment, 0)
-    repeated = takewhile(lambda each: each.seat == last.seat and each.position <= had, life.reached)
-    counted_from = max(each.whole_steps for each in (first, *(repeated if had else ())))
-    whole_steps = min(num_steps, max(0.0, last.whole_steps - counted_from))
+    start, stop = first.whole_steps, last.whole_steps
+    repeated = math.fsum(
+        max(0.0, min(after.whole_steps, stop) - max(before.whole_steps, start))
+        for before, after in pairwise(life.reached)
+        if had and after.seat == last.seat and after.position <= had
+    )
+    whole_steps = min(num_steps, max(0.0, stop - start - repeated))
     return Credit(
         seat=last.seat,
         work=whole_steps * step_work,

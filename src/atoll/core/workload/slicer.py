@@ -55,7 +55,7 @@ class Pick(NamedTuple):
     setbacks: int = 0
     """The site's seat and setbacks when the pick was made."""
     size: float = 1.0
-    """The slice's fraction of the batch."""
+    """The fraction of the batch that is the seat's. It is 0 beyond the seat's last slice."""
     stays_whole: bool = True
     """Whether the loop gets all of the batch, as it does during its first steps."""
 
@@ -195,7 +195,7 @@ class Slicer:
     def _next_slice(self, run: RunProgress) -> Pick:
         """Skip to the next batch in which the seat has samples, and pick those."""
         while True:
-            self._skip_to_slice(run.stretches)
+            is_own = self._skip_to_slice(run.stretches)
             size = self._stretch.part.size
             if self._stretch.period != self._batch_size:
                 batch = range(max(1, self._job.data.batch_size))
@@ -206,11 +206,11 @@ class Slicer:
             self._move_to(self._next_number + 1)
         stays_whole = self._num_steps < self.num_whole_steps
         self.has_sliced |= size < 1 and not stays_whole
-        number, skipped = self._next_number, self._num_to_skip
+        number, skipped, size = self._next_number, self._num_to_skip, size * is_own
         return Pick(number, skipped, True, self._stretch, run.seat, run.setbacks, size, stays_whole)
 
-    def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
-        """Skip to the next batch of which the seat has a slice.
+    def _skip_to_slice(self, stretches: Sequence[Stretch]) -> bool:
+        """Skip to the next batch of which the seat has a slice, and return whether there is one.
 
         If there is none, the loop keeps its last slice until the run stops it.
         """
@@ -221,7 +221,8 @@ class Slicer:
             if has_slice and first * self._batch_size < end:
                 self._move_to(first)
                 self._stretch = stretch
-                return
+                return True
+        return False
 
     # ------------------------------------------------------------ a loader with a sampler
 
