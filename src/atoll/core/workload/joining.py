@@ -207,7 +207,7 @@ def _lease_fields(
     old_dataset_id = leases.dataset_id  # of the dataset that the run has been leasing out, if any
     can_any_site_read_it = any(leases.is_for(each) for each in [plan, *others])
     is_old_data_unused = bool(old_dataset_id) and not can_any_site_read_it
-    if is_old_data_unused and not state.length.has_several_datasets and run.data_rule != "own":
+    if is_old_data_unused and not state.has_own_datasets(run):
         fields["replaces_data"] = "yes"  # the user has changed or fixed the dataset
     if run.share_skipped:  # an earlier run has trained this fraction, so skip its samples
         # `division` of this site's steps make one step of the job.

@@ -64,18 +64,9 @@ def _mode_of(state: WorkloadState, run: RunSettings) -> CountingMode:
     is_in_epochs = _is_length_in_epochs(state, run)
     if run.distribution == "non-iid":
         return "by_epochs" if is_in_epochs and not run.shares else "by_share"
-    if not (is_in_epochs and _has_own_datasets(state, run)):
+    if not (is_in_epochs and state.has_own_datasets(run)):
         return "total"
     return "total_of_all" if run.distribution == "iid" else "by_epochs"
-
-
-def _has_own_datasets(state: WorkloadState, run: RunSettings) -> bool:
-    """Whether the sites read different datasets, including sites that have yet to join."""
-    return (
-        run.data_rule == "own"  # the run file says so
-        or state.do_commands_declare_own_data(run)
-        or state.length.has_several_datasets  # sites with different datasets have joined
-    )
 
 
 def _is_length_in_epochs(state: WorkloadState, run: RunSettings) -> bool:

@@ -302,6 +302,14 @@ class WorkloadState(_WithView):
         """Whether the sites' commands name different data, and the run file leaves it to them."""
         return self.lists_own_data and run.data_rule == "auto"
 
+    def has_own_datasets(self, run: RunSettings) -> bool:
+        """Whether the sites read different datasets, including sites that have yet to join."""
+        return (
+            run.data_rule == "own"  # the run file says so
+            or self.do_commands_declare_own_data(run)
+            or self.length.has_several_datasets  # sites with different datasets have joined
+        )
+
     def forget(self, member: MemberView) -> None:
         """Remove a life that is over, and free its data."""
         self.set_back(member, member.step)
