@@ -176,16 +176,25 @@ class LeaseBook:
         With `takes_leftovers`, a single returned block is leased if there is no whole group. New
         blocks that are skipped to align the group count as returned.
         """
-        returned = set(self.returned)
-        groups = (self._group_of(block, num_blocks) for block in self.returned)
-        blocks = next((group for group in groups if returned.issuperset(group)), None)
-        if blocks is None and returned and takes_leftovers:
+        blocks = self._returned_group(num_blocks)
+        if blocks is None and self.returned and takes_leftovers:
             blocks = self._group_of(self.returned[0], 1)
         if blocks is None:
             blocks = self._group_of(self.first_new_block, num_blocks)
             if blocks.start < self.first_new_block:  # part of that group is taken, so use the next
                 blocks = self._group_of(blocks.stop, num_blocks)
         return self._hold(life, Lease(self.next_number, blocks.start, num_blocks=len(blocks)))
+
+    def is_too_early(self, lease: Lease) -> bool:
+        """Whether returned blocks of an earlier epoch could be read instead of this lease."""
+        blocks, size = self._returned_group(lease.num_blocks), self.blocks_per_epoch
+        return blocks is not None and blocks.start // size < lease.first_block // size
+
+    def _returned_group(self, num_blocks: int) -> range | None:
+        """The first aligned group whose blocks are all returned."""
+        returned = set(self.returned)
+        groups = (self._group_of(block, num_blocks) for block in self.returned)
+        return next((group for group in groups if returned.issuperset(group)), None)
 
     def _group_of(self, block: int, num_blocks: int) -> range:
         """The aligned group of `num_blocks` that contains `block`, cut off at the epoch's end.

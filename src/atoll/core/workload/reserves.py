@@ -12,12 +12,13 @@ The estimate can be wrong: a site may slow down or vanish. The others would then
 epoch, and its reserve would never be read. So once all blocks that the run has left are in
 reserves, a site gets its leases from a reserve that is too large. After those, it gets the
 leases whose work is stuck at another site, as during a long evaluation. A site whose part is
-trained has no reserve.
+trained has no reserve. If blocks come back, they replace a reserve's blocks of later epochs.
 """
 
 from __future__ import annotations
 
 import math
+from itertools import takewhile
 
 from atoll.core.arithmetic import total
 from atoll.core.method.interface import MemberView, Recorder
@@ -54,6 +55,9 @@ def refill(
     if _is_resting(state, member):
         _take_back(state, {life: math.inf}, math.inf, out)
         return
+    for lease in takewhile(book.is_too_early, _spare_leases(state, member)):
+        book.take_back(life, lease)
+        out.notify([member.name])
     held = {
         each: total(lease.num_blocks for lease in book.reserve_of(each)) for each in book.by_life
     }
