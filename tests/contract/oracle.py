@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from atoll.common.observe.status import Status
-from atoll.core.outcomes import Crashed, Refused, RunEnded, SiteOutcome
+from atoll.core.outcomes import Crashed, Refused, SiteOutcome
 from atoll.launcher.node.endings import ExitReason
 from atoll.simulator.clock import Clock
 from contract.cases import (
@@ -155,10 +155,11 @@ class Oracle:
         if weight:
             self.showed_life()
 
+    def saw_end(self, site: int) -> None:
+        self._saw_end.add(site)
+
     def process_exited(self, site: int, outcome: SiteOutcome | None) -> None:
         self.loop_lost(site)
-        if isinstance(outcome, RunEnded):
-            self._saw_end.add(site)
         is_hung = isinstance(outcome, Crashed) and outcome.is_hung
         if isinstance(outcome, Refused) or is_hung:
             self._stopped.append(str(outcome))

@@ -407,6 +407,8 @@ class Site(LearnerNode):
             self._after(0.0, self._end_loop if self.loader.is_exhausted else self._boundary)
         super()._carry_out(effect)
         if isinstance(effect, fx.Over):
+            if outcome_of(effect.reason, effect.failed) == RunEnded():
+                self.world.oracle.saw_end(self.number)  # `up` may stop it before it exits
             self._after(1.0, lambda: self._after_leaving(effect))
 
     def _after_leaving(self, over: fx.Over) -> None:
@@ -425,6 +427,8 @@ class Site(LearnerNode):
     def _await_end(self) -> None:
         poll = self._poll()
         phase = poll.status.get("phase") if poll.answers else None
+        if phase == ENDED:
+            self.world.oracle.saw_end(self.number)
         if phase in (ENDED, SUSPENDED):
             self._report(RunEnded() if phase == ENDED else SentHome(poll.status["why"]))
             self._process_exits(0 if phase == ENDED else site.MISTAKE)

@@ -102,7 +102,8 @@ def _is_resting(state: WorkloadState, member: MemberView) -> bool:
 def _stuck_blocks(state: WorkloadState, holder: MemberView) -> int:
     """The blocks that a site has trained, if the run no longer expects that work to be merged."""
     life = state.life_of(holder)
-    if life.unmerged_work or not life.counted_step_by_fragment:  # a new site's link isn't measured
+    is_being_measured = not (life.counted_step_by_fragment or holder.report.busy)  # a new link
+    if life.unmerged_work or is_being_measured:
         return 0
     leases = state.leases.held_by(holder.incarnation)
     return total(lease.num_blocks for lease in leases if lease.number < holder.report.lease)
