@@ -130,6 +130,7 @@ class Following:
         key = (action.name, self.known.status["epoch"])
         if key not in self._reported_exits:
             self._reported_exits.add(key)
+            self._idle_since_s = math.inf  # this may end the run, so wait for a newer status
             yield action
 
     # ------------------------------------------------------------ the end of `up`
