@@ -70,10 +70,11 @@ def seat_new_loop(
     # Each whole loop that is on time extends the run's start, so that sites can arrive one by one.
     is_first_loop = state.loops.last_on_time_s == -math.inf  # its initial value
     extends_start = runs_to_own_end and (is_first_loop or _is_run_starting(state, run))
-    # A sliced loop continues at a sample position. Any other loop adds to the seat's merged work.
+    # A sliced loop continues at a sample position. Any other loop adds to the seat's merged work,
+    # but repeats what only some fragments have beyond that position.
     seat, is_sliced = state.seats.numbered(number), kind_of(state, run) == "sliced"
-    num_fragments = settings.P
-    work_before_loop = seat.resume_position(num_fragments) if is_sliced else seat.merged_work
+    position = seat.resume_position(settings.P)  # 0 if it reads leases
+    work_before_loop = position if is_sliced else min(seat.merged_work, position or math.inf)
     _record_seat(
         state,
         member,
