@@ -78,7 +78,7 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
 
 
 def _finish_lease(state: WorkloadState, fields: Fields) -> None:
-    """Apply a `read` record: a lease that a life had used up at `step` is merged."""
+    """Apply a `read` record: a lease is merged, whose last samples were trained at `step`."""
     state.leases.remove(blocks_in(fields))
     member = state.view.roster.members.get(fields["learner"])
     if member is not None and member.incarnation == int(fields["incarnation"]):

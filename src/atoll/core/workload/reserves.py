@@ -194,5 +194,6 @@ def end_leases(
     for lease in state.leases.done_leases(member.incarnation, step):
         reason = Reason("read", f"lease {lease.number} is merged into every fragment")
         life = {"learner": member.name, "incarnation": str(member.incarnation)}
-        fields = {**fields_of(lease), **life, "step": str(int(lease.used_at_step))}
+        last_step = max(0, int(lease.used_at_step) - 1)  # the next one has a later lease's samples
+        fields = {**fields_of(lease), **life, "step": str(last_step)}
         out.record("read", fields, reason, wait=False)
