@@ -495,8 +495,9 @@ class Site(LearnerNode):
             self._after(1.0, self._end_loop)
             return
         share = self.machine.quits_at or case.stops_at or 1.0
-        if self.loader and self.loader.is_exhausted:  # before it got to the step at which it quits
-            share = 1.0
+        is_exhausted = self.loader and self.loader.is_exhausted
+        if is_exhausted and self.step + 1 < case.loop_steps(self.machine):
+            share = 1.0  # it hasn't got to the step at which it quits
         is_cut_off = self.world.syncer.alive and not self._reaches_the_syncer
         self.world.oracle.loop_ended(self.number, share, self.step, is_cut_off)
         self._report(PartDone(self.step, case.waits_for_model or case.way not in LOOPS))
