@@ -186,6 +186,7 @@ class SyncerNode:
             return
         self.alive = True
         self.process_number += 1
+        self.world.timers.pop(self.name, None)  # the old process's tick won't come
         self.epoch += 1
         self.bodies = {}
         self.core = SyncerCore.restore(self.world.settings, self.world.run, self.snapshot)
