@@ -27,7 +27,7 @@ WITH_MORE_TROUBLE = (
     *(98001919, 100000405, 100001324, 100001466, 100003323, 100003825, 100003985),
     *(101000796, 101000982, 101001587, 101001771, 102000095, 103001632, 103001714),
     *(200000478, 200002704, 200004332, 200004428, 200013190, 200014102, 200014292),
-    *(200020913,),
+    *(200020913, 200022712),
 )
 
 
@@ -92,6 +92,13 @@ def test_restarted_loop_does_not_stand_in_for_a_site_with_other_data() -> None:
     faults = Fault("lose", 0, 100), Fault("kill", 1, 300)
     played = play_with(Case(0, "own_loop", tuple(machines), 1, faults=faults), list("abcdef"))
     assert (played.codes, played.broken) == ((SUSPENDED, COMPLETE), "")
+
+
+def test_site_that_replaces_a_finished_one_does_not_train_its_data_again() -> None:
+    machines = [Machine(0, False, each, 48, 48 * 120, n) for n, each in enumerate((0.1, 0.5))]
+    case = Case(0, "own_loop", tuple(machines), 1, faults=(Fault("replace", 0, 900, 30),))
+    played = play_with(case, list("abcd"))
+    assert (played.codes, played.broken) == ((COMPLETE,), "")
 
 
 def test_stopped_run_does_not_wait_for_an_evaluation_to_end() -> None:

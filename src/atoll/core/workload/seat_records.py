@@ -70,7 +70,7 @@ def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:
 
     A site keeps its seat, unless another site has taken it meanwhile. Otherwise it inherits the
     first abandoned seat that had the same dataset, or gets a new seat. A seat is abandoned if its
-    last site is no longer expected, nobody else sits in it, and its loop hasn't ended by itself.
+    last site is no longer expected, and nobody else sits in it.
     """
     taken = state.seats.taken
     for number, seat in taken.items():
@@ -81,7 +81,7 @@ def _choose_seat(state: WorkloadState, name: str, plan: Plan) -> int:
     expected = {*members, *state.missing, *launched}
     in_use = {state.sites[other.name].seat for other in other_trusted_sites(state, name)}
     for number, seat in sorted(taken.items()):
-        is_abandoned = seat.site not in expected and number not in in_use and seat.end is None
+        is_abandoned = seat.site not in expected and number not in in_use
         if is_abandoned and seat.plan.dataset.id == plan.dataset.id:
             return number
     return next(number for number in count() if number not in taken)
