@@ -137,7 +137,7 @@ class Case:
         if self.way == "stream":
             data = Data(size, order="stream")
         if self.loader == "stream":
-            data = Data(size, order="begun_stream", source=source)
+            data = Data(size, order="begun_stream", source=source, sketch=(1.0 + machine.dataset,))
         if self.loader == "paired":
             data = replace(data, num_loaders=2)
         if self.bug == "cannot_be_divided":

@@ -37,7 +37,7 @@ from dataclasses import replace
 
 from atoll.core.job import Data
 from atoll.core.plans import Dataset, Plan
-from atoll.core.sketches import are_same_samples
+from atoll.core.sketches import are_other_batches, are_same_samples
 from atoll.core.workload.length import DataRule
 
 
@@ -58,11 +58,13 @@ def identify(
         if _do_fingerprints_match(data, plan.job.data):
             return plan.dataset
 
-    # No fingerprint matches. Assume the first known dataset that isn't ruled out.
+    # No fingerprint matches. Assume a known dataset that isn't ruled out: one that begins with the
+    # same samples, or else the first.
     ruled_out = {plan.dataset.id for plan in known.values() if _is_other_data(data, plan.job.data)}
     if rule == "own":
         ruled_out |= {plan.dataset.id for name, plan in known.items() if name in expected}
-    for plan in known.values():
+    alike = [plan for plan in known.values() if _do_begin_alike(data, plan.job.data)]
+    for plan in (*alike, *known.values()):
         if plan.dataset.id not in ruled_out:
             return replace(plan.dataset, is_verified=bool(fingerprint))
 
@@ -83,6 +85,10 @@ def _do_fingerprints_match(ours: Data, theirs: Data) -> bool:
     if not (_fingerprint(ours) and _fingerprint(theirs)) or ours.num_rows != theirs.num_rows:
         return False
     return ours.digest == theirs.digest or are_same_samples(ours.sketch, theirs.sketch)
+
+
+def _do_begin_alike(ours: Data, theirs: Data) -> bool:
+    return bool(ours.sketch and theirs.sketch) and not are_other_batches(ours.sketch, theirs.sketch)
 
 
 def _is_other_data(ours: Data, theirs: Data) -> bool:

@@ -46,8 +46,8 @@ def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> N
     position = progress.position if progress.setbacks == state.sites[member.name].setbacks else 0
     reached = Reached(member.step, progress.whole_steps, progress.seat, position)
     life = state.life_of(member)
-    if not life.reached:  # add step 0. Assume that the earlier steps had its present slice
-        whole_steps = reached.whole_steps - member.step * life.batch_slice.size
+    if not life.reached:  # add step 0. Assume that this life's steps had the loop's mean slice
+        whole_steps = reached.whole_steps * (1 - member.step / max(1, member.own_steps))
         life.reached.append(Reached(step=0, whole_steps=whole_steps, seat=reached.seat, position=0))
     life.reached.append(reached)
     # Drop the entries for steps that no future pseudo-gradient can contain. `origins` has, for each
