@@ -240,6 +240,8 @@ class Oracle:
             code = COMPLETE  # its restarts must then have added up to the whole length
         elif case.bug and not self._num_heals and code != SUSPENDED:
             raise Broken(f"a script that {case.bug} ends with exit {code}")
+        if code == ERROR and status["outcome"] == "complete" and self._was_alone:
+            code = ERROR if self._saw_end else COMPLETE  # no script has waited for the syncer
         has_hung = case.bug == "hangs" or self._has("pause", longer_than_s=MAX_HELD_S / 2)
         if self._stopped and not has_hung:
             raise Broken(f"4: a healthy site is stopped: {self._stopped[0]}")
@@ -323,12 +325,15 @@ class Oracle:
             "preempt", longer_than_s=0.9 * MAX_HELD_S
         )
         has_hung = self._has("pause", longer_than_s=MAX_HELD_S / 2)
-        was_alone = self._has("cut", "syncer", longer_than_s=0.9 * MAX_ALONE_S)
         has_lost_loop = case.way in LOOPS and self._has_lost_work_in_outage()
         crashes = Counter(each.site for each in self._faults if each.kind in CRASHES)
         keeps_crashing = self._has_repeated_error or max(crashes.values(), default=0) >= 3
         is_faulty = bool(case.bug) or self._has_quit or keeps_crashing
-        return any((is_faulty, is_very_late, is_gone, has_hung, was_alone, has_lost_loop))
+        return any((is_faulty, is_very_late, is_gone, has_hung, self._was_alone, has_lost_loop))
+
+    @property
+    def _was_alone(self) -> bool:
+        return self._has("cut", "syncer", longer_than_s=0.9 * MAX_ALONE_S)
 
     @property
     def _has_quit(self) -> bool:
