@@ -68,6 +68,8 @@ class Departures:
         if member.report.is_done:  # its loop has ended by itself, and wasn't interrupted
             # For each fragment, the step up to which the learner has sent its work.
             sent_steps = [unmerged.sent_step(member, fragment) for fragment in self.state.fragments]
+            for upload in member.report.sent:  # it may not have heard that these were dropped
+                sent_steps[upload.fragment] = max(sent_steps[upload.fragment], upload.at_step)
             num_unsent_steps = max(0, member.step - min(sent_steps))
             self._workload.on_loop_end(member, num_unsent_steps, self.out)
         self.start_timeout(member, self.state.now_s)
