@@ -41,6 +41,7 @@ CASES = {
     "slices of unknown length, the first site is cut off for 31 min": draw(200618),
     "slices, one script quits while the other site is cut off": draw(3001781),
     "non-IID data, a site is lost during the other's pause of 58 min": draw(528329),
+    "three sites evaluate for an hour, while a fourth finishes the run": draw(200050016),
     "a trainer stops early, at the last step of its config": draw(3002396),
     "marks, one script quits, and the other site only comes for the repeated command": replace(
         TRAINER, way="marked", machines=(replace(HERE, quits_at=0.3), ABSENT)

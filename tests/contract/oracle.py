@@ -368,7 +368,8 @@ class Oracle:
         """How often a site may have lost its unmerged work."""
         case = self._case
         num_stops = max(self._num_heals, case.bug == "hangs")  # of all sites at once
-        return max(0, self._num_loops - case.M) + len(self._faults) + num_stops * case.M
+        num_struck = sum(case.M if each.kind == "evaluate" else 1 for each in self._faults)
+        return max(0, self._num_loops - case.M) + num_struck + num_stops * case.M
 
     def _lost_samples(self) -> int:
         """The samples that were only in some fragments then, and are trained again."""
