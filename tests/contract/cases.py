@@ -117,6 +117,12 @@ class Case:
         is_own = self.way in OWN_DATA and self.is_declared
         return settings.get(self.way, "own" if is_own else "auto")
 
+    @property
+    def is_troubled(self) -> bool:
+        """Whether it has several sites and several troubles, as most jobs that found a bug had."""
+        num_late_or_quitting = sum((m.comes_s > 5) + (m.quits_at > 0) for m in self.machines)
+        return self.M > 1 and len(self.faults) + num_late_or_quitting + (self.stops_at > 0) > 1
+
     def steps_of(self, machine: Machine) -> int:
         """The optimizer steps of this machine's config, without Atoll."""
         return self.epochs * machine.num_samples // (machine.batch_size * self.accumulation)
@@ -157,6 +163,10 @@ class Case:
         """The steps that a plain loop really takes."""
         steps = replace(self, is_countable=True).plan_of(machine).job.steps
         return round(steps * (machine.quits_at or self.stops_at or 1))
+
+
+def case_of(seed: int) -> Case:
+    return with_more_trouble(with_any_loader(draw(seed)))
 
 
 def with_any_loader(case: Case) -> Case:

@@ -23,16 +23,7 @@ from atoll.launcher.what_to_start import parts_to_start, unreported_finishes, wi
 from atoll.simulator.network import SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, World
-from contract.cases import (
-    FOR_EVER_S,
-    MAX_HELD_S,
-    Case,
-    Fault,
-    H,
-    draw,
-    with_any_loader,
-    with_more_trouble,
-)
+from contract.cases import FOR_EVER_S, MAX_HELD_S, Case, Fault, H
 from contract.oracle import Broken, Oracle
 from contract.sites import LOAD_S, POLL_S, Site
 
@@ -250,16 +241,14 @@ def play_with(case: Case, names: list[str], tells_story: bool = False) -> Played
     return Played(case.seed, case.way, tuple(codes))
 
 
-def play(
-    seed: int, tells_story: bool = False, has_any_loader: bool = True, has_more_trouble: bool = True
-) -> Played:
-    """Play a seed twice, the second time with the sites' names in the opposite order."""
-    case = with_any_loader(draw(seed)) if has_any_loader else draw(seed)
-    case = with_more_trouble(case) if has_more_trouble else case
-    names = random.Random(seed).sample("abcdefgh", 2 * case.M)
+def play(case: Case, tells_story: bool = False, is_once: bool = False) -> Played:
+    """Play a case twice, the second time with the sites' names in the opposite order."""
+    names = random.Random(case.seed).sample("abcdefgh", 2 * case.M)
     mirrored = [chr(ord("a") + ord("h") - ord(name)) for name in names]
     first = play_with(case, names, tells_story)
-    second = first if first.broken or case.M == 1 else play_with(case, mirrored, tells_story)
+    if is_once or first.broken or case.M == 1:
+        return first
+    second = play_with(case, mirrored, tells_story)
     if not second.broken and first.codes != second.codes:
         return replace(first, broken=f"with other names, `up` exits with {second.codes}")
     return second

@@ -6,7 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from contract.cases import MAX_HELD_S, OWN_DATA, Case, Fault, Machine, Way
+from contract.cases import (
+    MAX_HELD_S,
+    OWN_DATA,
+    Case,
+    Fault,
+    Machine,
+    Way,
+    draw,
+    with_any_loader,
+    with_more_trouble,
+)
 from contract.oracle import COMPLETE, INCOMPLETE, SUSPENDED
 from contract.play import JobWorld, play, play_with
 
@@ -33,7 +43,8 @@ WITH_MORE_TROUBLE = (
 
 @pytest.mark.parametrize("seed", [*range(NUM_SEEDS - len(SEEDS)), *SEEDS, *WITH_MORE_TROUBLE])
 def test_job_keeps_the_contract(seed: int) -> None:
-    played = play(seed, has_any_loader=seed not in ONCE_FAILED, has_more_trouble=seed not in SEEDS)
+    case = draw(seed) if seed in ONCE_FAILED else with_any_loader(draw(seed))
+    played = play(case if seed in SEEDS else with_more_trouble(case))
     assert not played.broken, played
 
 
