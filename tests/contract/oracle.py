@@ -107,9 +107,9 @@ class Oracle:
         self._began.add(site)
         self._useful_s = max(self._useful_s, self._clock.now_s)
 
-    def loop_lost(self, site: int) -> None:
-        """A site's loop has stopped, perhaps before its end."""
-        if site not in self._ended:
+    def loop_lost(self, site: int, is_unheard: bool = False) -> None:
+        """A site's loop has stopped, perhaps before its end, or before it could report that."""
+        if site not in self._ended or is_unheard:
             self._lose_leader(site)
 
     def _lose_leader(self, site: int) -> None:

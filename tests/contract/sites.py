@@ -264,7 +264,7 @@ class Site(LearnerNode):
         self.kill()
         self._launches += 1
         self.phase, self.is_lost = "stopped", True
-        self.world.oracle.loop_lost(self.number)
+        self.world.oracle.loop_lost(self.number, is_unheard=not self._reaches_the_syncer)
 
     def _later(self, delay_s: float, action: Any) -> None:
         launches = self._launches

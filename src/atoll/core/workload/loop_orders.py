@@ -35,6 +35,7 @@ from atoll.core.workload.loops import (
     seat_work_left,
     seat_work_total,
     seats_owing_work,
+    work_ahead,
 )
 from atoll.core.workload.state import WorkloadState
 
@@ -49,7 +50,7 @@ def resting_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSett
     names = []
     for number, seat in sorted(state.seats.taken.items()):
         if member := state.view.roster.present(seat.site):
-            has_work = seat.runs_to_own_end or seat_work_left(state, settings, run, number)
+            has_work = seat.runs_to_own_end or work_ahead(state, settings, run, number)
             # A site that has finished its own seat may still take over a vacant one.
             is_done = not (has_work or seats_to_move_to(state, settings, run, member))
         else:  # the site is gone, or the seat has been vacated and has no site

@@ -45,7 +45,13 @@ from atoll.core.workload.loop_lengths import (
     sliced_end_position,
     whole_loops,
 )
-from atoll.core.workload.loops import kind_of, owes_work, seat_work_left, seats_owing_work
+from atoll.core.workload.loops import (
+    kind_of,
+    owes_work,
+    seat_work_left,
+    seats_owing_work,
+    work_ahead,
+)
 from atoll.core.workload.state import WorkloadState
 
 FIRST_STEPS = 12
@@ -75,6 +81,7 @@ def seat_new_loop(
     seat, is_sliced = state.seats.numbered(number), kind_of(state, run) == "sliced"
     position = seat.resume_position(settings.P)  # 0 if it reads leases
     work_before_loop = position if is_sliced else min(seat.merged_work, position or math.inf)
+    is_at_end = seat.end is not None or not work_ahead(state, settings, run, number)
     _record_seat(
         state,
         member,
@@ -83,7 +90,7 @@ def seat_new_loop(
         out,
         runs_to_own_end=runs_to_own_end,
         extends_start=extends_start,
-        is_from_gap=seat.end is not None and not is_sliced,
+        is_from_gap=is_at_end and not is_sliced,
     )
 
 

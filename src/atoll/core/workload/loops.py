@@ -20,6 +20,7 @@ just after the crash, with 8 samples in a step:
     seat_work_total   800    all of its work
     seat_work_done    480    the work that is merged, or is expected to be
     seat_work_left    320    the rest
+    work_ahead        320    the part of the rest that a loop can read without going back
     owes_work         True   whether the rest is worth a loop. `seats_owing_work` lists such seats
 
 Amounts of work are in the unit of the run's length, usually samples (`length.py`). A *round*
@@ -153,6 +154,21 @@ def seat_work_left(
     if is_end_unknown:
         total_work = work_one_round_ahead(state, settings, number)
     return max(0.0, total_work - seat_work_done(state, number))
+
+
+def work_ahead(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
+) -> float:
+    """How much of the work left lies ahead of the seat's position. The rest is in a stream's gap,
+    and reading on into another epoch wouldn't make up for it.
+    """
+    left = seat_work_left(state, settings, run, number)
+    has_gap = state.seats.numbered(number).gap_position is not None
+    if not has_gap or kind_of(state, run) not in ("marked", "own"):
+        return left
+    num_turns = settings.M if do_sites_share_data(state, run) else 1
+    passed = slices.position_of(state, number) / num_turns
+    return max(0.0, left - max(0.0, passed - seat_work_done(state, number)))
 
 
 def _left_of_slices(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:

@@ -115,7 +115,7 @@ def steps_left(
     if site is None or state.seat_of(member).runs_to_own_end:
         return 0
     if state.length.loops_end_the_run(run):
-        work_left, sharing = loops.seat_work_left(state, settings, run, site.seat), [member]
+        work_left, sharing = loops.work_ahead(state, settings, run, site.seat), [member]
     else:
         count = ledger.count(state, settings, run)
         own = (dataset for dataset in count.datasets if site.seat in dataset.seats)

@@ -10,8 +10,8 @@ the site continues where its seat's merged work ends:
     up to a position  moves it back to that position    a fragment only counts later positions
 
 The model's fragments are merged at different times, so some have the steps that are trained again.
-A stream can't go back while its site runs. If its loop ends with too much missing, the seat's next
-loop begins at the gap (`Seat.gap_position`).
+A stream can't go back while its site runs. If too much is missing when it gets to the seat's end,
+the seat's next loop begins at the gap (`Seat.gap_position`).
 """
 
 from __future__ import annotations

@@ -321,7 +321,7 @@ class WorkloadState(_WithView):
         life, site = self.life_of(member), self.sites.get(member.name)
         if site is None:  # a guest's work doesn't count
             return
-        if any(lease.is_begun for lease in self.leases.held_by(member.incarnation)):
+        if self.leases.held_by(member.incarnation):
             repeats = self.leases.repeats_by_fragment
             for fragment, counted_step in life.counted_step_by_fragment.items():
                 work = max(0, counted_step - life.done_step) * self.step_work_of(member)
