@@ -8,6 +8,7 @@ PYTHONPATH=tests python -m contract --seeds 1 --first 17 --story
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
@@ -40,7 +41,7 @@ def main() -> int:
             print(play(case, tells_story=True))
         return 0
     endings, num_broken = Counter[tuple[str, tuple[int, ...]]](), 0
-    with ProcessPoolExecutor() as pool:
+    with ProcessPoolExecutor(initializer=gc.freeze) as pool:  # or collections scan torch's objects
         results = pool.map(partial(play, is_once=arguments.troubled), cases, chunksize=4)
         for number, played in enumerate(results, 1):
             endings[played.way, played.codes] += 1
