@@ -71,7 +71,7 @@ def apply_join(state: WorkloadState, fields: Fields, num_sites: int) -> None:
         state.sites[name].is_too_late = True  # it has never had a seat
     if "furthest_row" in fields:  # the site reads a stream, which the seats divide
         seat, furthest = state.sites[name].seat, int(fields["furthest_row"])
-        state.seats.add_stream_seats(seat, num_sites, furthest, len(view.fragments))
+        state.seats.add_stream_seats(seat, num_sites, furthest)
     _update_length(state, name, fields)
     _begin_leasing(state, name, fields)
 

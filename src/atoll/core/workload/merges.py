@@ -73,6 +73,7 @@ def _scale_totals(state: WorkloadState, kept: float) -> None:
         site.merged_work *= kept
     for seat in state.seats.taken.values():
         seat.merged_work *= kept
+        seat.least_position = int(seat.least_position * kept)
         for fragment, position in seat.position_by_fragment.items():
             seat.position_by_fragment[fragment] = int(position * kept)
 

@@ -69,7 +69,7 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
         case "setback":
             setbacks.apply(state, fields)
         case "loop":
-            seat_records.apply_loop(state, fields, num_fragments=settings.P)
+            seat_records.apply_loop(state, fields)
         case "slices":
             seat_records.apply_slices(state, fields)
         case "non-iid":

@@ -116,7 +116,7 @@ def apply_finished(state: WorkloadState, fields: Fields) -> None:
         state.missing.pop(name, None)
 
 
-def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None:
+def apply_loop(state: WorkloadState, fields: Fields) -> None:
     """Apply a `loop` record: a plain loop has begun in a seat, or has moved to another seat.
 
     Its fields are:
@@ -132,7 +132,7 @@ def apply_loop(state: WorkloadState, fields: Fields, num_fragments: int) -> None
     site = state.sites[name]
     if number != site.seat:  # it leaves its old seat, whose work it has trained
         old = state.seats.taken[site.seat]
-        old.skip_to(int(fields["left_at"]), num_fragments)
+        old.least_position = int(fields["left_at"])
         old.site, old.runs_to_own_end = "", False
         site.seat = number
         state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name

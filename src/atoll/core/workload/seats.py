@@ -67,6 +67,9 @@ class Seat:
     position_by_fragment: dict[int, int] = field(default_factory=dict)
     """The position up to which its steps are merged into each model fragment."""
 
+    least_position: int = 0
+    """Where its data begins, or where a loop has left it for another seat."""
+
     gap_position: int | None = None
     """Where its loop's stream first went on although work was lost; None if it never has."""
 
@@ -85,7 +88,7 @@ class Seat:
         """
         fragments = range(num_fragments)
         positions = sorted(self.position_by_fragment.get(fragment, 0) for fragment in fragments)
-        return positions[(num_fragments - 1) // 2]
+        return max(self.least_position, positions[(num_fragments - 1) // 2])
 
     def note_gap(self, num_fragments: int) -> None:
         """Note that the seat's site goes on beyond its merged work, if it can't go back."""
@@ -97,13 +100,6 @@ class Seat:
         if self.gap_position is not None:
             self.position_by_fragment = dict.fromkeys(self.position_by_fragment, self.gap_position)
             self.gap_position = None
-
-    def skip_to(self, position: int, num_fragments: int) -> None:
-        """Count the seat's data up to `position` as merged into every fragment."""
-        self.position_by_fragment = {
-            fragment: max(position, self.position_by_fragment.get(fragment, 0))
-            for fragment in range(num_fragments)
-        }
 
 
 @dataclass(slots=True)
@@ -136,9 +132,7 @@ class Seats:
         if seat is not None and seat.end is not None and not seat.end.is_final:
             seat.end = None
 
-    def add_stream_seats(
-        self, last_seat: int, M: int, furthest_position: int, num_fragments: int
-    ) -> None:
+    def add_stream_seats(self, last_seat: int, M: int, furthest_position: int) -> None:
         """Add stream seats up to number `last_seat`. They begin beyond what any site has read.
 
         A stream starts with seats 0 to M - 1, so the next seat's number is M plus those added.
@@ -146,5 +140,5 @@ class Seats:
         last_number = min(last_seat, M + MAX_ADDED_STREAM_SEATS - 1)
         for number in range(M + len(self.added_stream_starts), last_number + 1):
             if seat := self.taken.get(number):
-                seat.skip_to(furthest_position, num_fragments)
+                seat.least_position = furthest_position
             self.added_stream_starts.append(furthest_position)
