@@ -126,7 +126,9 @@ class Oracle:
             is_whole = num_steps + 1 >= self._case.loop_steps(self._machines[site])
             self._has_whole_end |= share == 1 and (is_whole or self._case.loader != "stream")
         # Stopping early after exactly the config's steps looks like a trainer that has run out.
-        self._seems_run_out |= num_steps == self._case.steps_of(self._machines[site])
+        steps = self._case.steps_of(self._machines[site])
+        division = self._case.plan_of(self._machines[site]).assignment.division
+        self._seems_run_out |= num_steps in (steps, steps * division)
 
     def raised(self, site: int, own_steps: int) -> None:
         """A plain loop starts again from its beginning, and a trainer from where the run is."""
